@@ -222,7 +222,9 @@ fn base<'a>(observed: &Observed, replica: &'a Replica) -> Option<&'a ReplicaSour
 
 /// The volumes of which a copy rests on the snapshot, or is being made from it.
 pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
-    let gets = |copy: &Replica| copy.spec.copy_of == snapshot && !is_made(copy) && !copy.is_deleting();
+    // One that was never taken has no UUID, and a copy that begins empty names none: these two do not belong together.
+    let is_of = |copy: &Replica| !snapshot.is_empty() && copy.spec.copy_of == snapshot;
+    let gets = |copy: &Replica| is_of(copy) && !is_made(copy) && !copy.is_deleting();
     let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || gets(copy);
     observed.replicas.iter().filter(rests).map(|copy| copy.spec.volume_name.clone()).collect()
 }

@@ -747,6 +747,19 @@ fn happen(world: &mut World, happening: &Happening) {
     }
 }
 
+#[test]
+fn a_snapshot_that_is_deleted_during_its_attempt_goes() {
+    use Happening::{DeleteSnapshot, PowerOff, PowerOn, Snapshot, Ticks, Want};
+    let mut world = world_with_volume();
+    for happening in
+        [PowerOff(3), Ticks(2), Snapshot, Ticks(10), Want(Some(2)), Ticks(5), DeleteSnapshot(0), PowerOn(3)]
+    {
+        happen(&mut world, &happening);
+    }
+    world.settle();
+    assert!(world.truth.snapshots.is_empty());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
 
