@@ -37,9 +37,9 @@ fn block(number: u64) -> Vec<u8> {
 }
 
 impl Bench {
-    fn new() -> Self {
+    fn new(choice: &str) -> Self {
         let cluster = LocalCluster::up(3).unwrap();
-        cluster.create(VOLUME, 16).unwrap();
+        cluster.cli(&["volume", "create", VOLUME, "--size", "16MiB", choice]).unwrap();
         let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN];
         let endpoint = cluster.json(&args).unwrap()[0].clone();
         let found = cluster.wait_healthy(VOLUME, 3).unwrap();
@@ -114,7 +114,7 @@ fn read_each_way(host: &mut Namespace, number: u64) {
 
 #[test]
 fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_error() {
-    let bench = Bench::new();
+    let bench = Bench::new("--checksums");
     let mut host = bench.connect();
     let data: Vec<u8> = (0..BLOCKS).flat_map(block).collect();
     host.write(0, &data).unwrap();
@@ -167,4 +167,20 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
         conditions.iter().any(|condition| condition["type"] == "Intact" && condition["status"] == "True")
     };
     bench.cluster.wait(VOLUME, "intact", intact).unwrap();
+}
+
+#[test]
+fn without_checksums_copies_that_differ_are_told_and_nothing_is_voted() {
+    let bench = Bench::new("--write-through");
+    let mut host = bench.connect();
+    host.write(0, &(0..BLOCKS).flat_map(block).collect::<Vec<u8>>()).unwrap();
+    bench.cluster.cli(&["volume", "verify", VOLUME]).unwrap();
+    let copy = &bench.copies[1];
+    bench.rot(copy, 100);
+    let refused = bench.cluster.cli(&["volume", "verify", VOLUME]).unwrap_err().to_string();
+    assert!(refused.contains("differ"), "{refused}");
+    bench.wait_damage(copy, 100, "undecided");
+    assert!(!bench.holds(copy, 100) && bench.holds(&bench.copies[0], 100));
+    host.write(100, &block(100)).unwrap();
+    bench.cluster.cli(&["volume", "verify", VOLUME]).unwrap();
 }

@@ -68,6 +68,14 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uuid: String,
 
+    /// Whether it keeps checksums: what the volume said when it was attached.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub checksums: bool,
+
+    /// Whether every write is durable before it is acknowledged.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub write_through: bool,
+
     /// Image or version of the data plane that should serve it; empty for the node's own.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image: String,

@@ -104,6 +104,17 @@ pub struct VolumeSpec {
     #[schemars(range(min = 1, max = 20))]
     pub min_in_sync: u32,
 
+    /// Whether a checksum of every 4 KiB is kept beside the data, so that what a disk has changed is never read and is repaired.
+    /// A change holds from the next attachment on; `status.integrity.checksums` says what holds now.
+    #[serde(default)]
+    pub checksums: bool,
+
+    /// Whether every write is durable on all copies before it is acknowledged, also on disks with volatile caches. Hosts then go
+    /// on after all copies have lost power. It cannot change.
+    #[serde(default)]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("writeThrough cannot change: hosts rely on it for what they have written"))]
+    pub write_through: bool,
+
     /// Whether two copies may share a node when there is no other place.
     #[serde(default)]
     pub replica_soft_anti_affinity: bool,
@@ -152,6 +163,8 @@ impl VolumeSpec {
             node_id: String::new(),
             allowed_hosts: Vec::new(),
             min_in_sync: default_min_in_sync(),
+            checksums: false,
+            write_through: false,
             replica_soft_anti_affinity: false,
             node_selector: Vec::new(),
             disk_selector: Vec::new(),

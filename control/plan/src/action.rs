@@ -262,6 +262,10 @@ pub enum AgentCall {
         allowed_hosts: Vec<String>,
         /// UUID of the namespace.
         uuid: String,
+        /// Whether checksums are kept.
+        checksums: bool,
+        /// Whether every write is durable before it is acknowledged.
+        write_through: bool,
     },
     /// Close a volume in order.
     StopEngine {

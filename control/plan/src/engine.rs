@@ -219,6 +219,8 @@ impl<'a> Pass<'a> {
             replicas,
             allowed_hosts: spec.allowed_hosts.clone(),
             uuid: spec.uuid.clone(),
+            checksums: spec.checksums,
+            write_through: spec.write_through,
         })
     }
 

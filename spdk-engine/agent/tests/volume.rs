@@ -378,6 +378,8 @@ impl Cluster {
             replicas: (0..NODES).map(|number| self.member(number)).collect(),
             allowed_hosts: vec![HOST.to_owned()],
             uuid: UUID.to_owned(),
+            checksums: true,
+            write_through: false,
         };
         self.nodes[node].engines().start_engine(request).await.unwrap();
         self.nodes[node].wait_engine("open", |engine| engine.state() == pb::State::Running).await

@@ -214,7 +214,7 @@ impl Volume {
             "served_epoch": meta.and_then(|meta| meta.served).map(|epoch| epoch.0),
             "reverted": meta.is_some_and(|meta| meta.reverted),
             "outdated": meta.is_some_and(|meta| meta.outdated), "flushed": params.flushed,
-            "hosts_must_detach": params.hosts_must_detach });
+            "hosts_must_detach": params.hosts_must_detach, "options": { "checksums": true } });
         self.call(serving.machine, "addax_mirror_create", request).await?;
         // Each engine numbers its controllers apart from those before it.
         let first = 1 + (serving.epoch % 60) * 1000;

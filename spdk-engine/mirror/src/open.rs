@@ -148,7 +148,7 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
 
 /// The table of checksums, when the runner wants them kept and the layout allows it.
 pub(crate) fn open_sums(options: &Options, volume: &VolumeId, lineage: &Lineage, geometry: &Geometry) -> Option<Sums> {
-    let sums = options.sums?;
+    let sums = options.sums.filter(|sums| sums.kept)?;
     Sums::new(geometry, sums, page_tag(volume, lineage, geometry, sums.blocks))
 }
 

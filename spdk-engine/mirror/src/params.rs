@@ -57,7 +57,7 @@ pub struct Options {
     pub copy_queue_depth: u32,
     /// Blocks that one hash covers; a returning replica gets only what differs by them. 0: whole regions are copied.
     pub hash_blocks: u32,
-    /// Checksums of blocks are kept; only with meta areas. `None`: nothing is checked.
+    /// Checksums of blocks; kept only with meta areas. `None`: nothing is checked, not by a scrub either.
     pub sums: Option<SumOptions>,
     /// Rebuilds go only as fast as hosts hardly notice (see [`crate::pace`]).
     pub paced: bool,

@@ -29,6 +29,8 @@ const UNTOUCHED: u32 = 1;
 /// How checksums are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SumOptions {
+    /// They lie beside the data, and reads are compared. Else only a scrub computes them, to tell where members differ.
+    pub kept: bool,
     /// Blocks that one covers: a power of two, at most a region.
     pub blocks: u32,
     /// The checksum of so many blocks of zeroes.

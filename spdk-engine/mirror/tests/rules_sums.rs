@@ -27,7 +27,7 @@ fn sums(values: &[u32]) -> Arc<[u32]> {
 
 fn params(members: &[&str], inherited: &[u32]) -> OpenParams {
     let mut params = with_bits(members, &[], 1, inherited);
-    params.options.sums = Some(SumOptions { blocks: 1, zero: 1000, cached_regions: 4 });
+    params.options.sums = Some(SumOptions { kept: true, blocks: 1, zero: 1000, cached_regions: 4 });
     params.options.clear_idle_ns = 10 * MS;
     params
 }

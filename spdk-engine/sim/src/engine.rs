@@ -19,7 +19,7 @@ use crate::faults::MS;
 use crate::hashes::Told;
 use crate::model_bug::ModelBug;
 use crate::revert::{Preparing, Serve};
-use crate::rot::{sum_options, sums};
+use crate::rot::sums;
 use crate::snapshot::Taking;
 use crate::suspicion::Losses;
 use crate::world::{
@@ -191,7 +191,7 @@ impl World {
             copy_window_blocks: 3,
             copy_queue_depth: COPY_QUEUE_DEPTH,
             hash_blocks: 1,
-            sums: self.keeps_sums().then(sum_options),
+            sums: self.keeps_sums().then(|| self.rots.sum_options()),
             paced: self.scenario.seed.is_multiple_of(2),
             prefer_local: self.rng.permille(500),
             lease_ns: LEASE_NS,

@@ -21,12 +21,16 @@ use crate::world::{EngineRef, REPLICAS, ToReplica, World, replica_id};
 
 /// Set in a value that a disk has changed.
 const ROT: u64 = 1 << 60;
+/// Blocks that one checksum covers.
+pub(crate) const SUM_BLOCKS: u32 = 1;
 
 /// Rot of a run.
 #[derive(Debug)]
 pub(crate) struct Rots {
     rng: Rng,
     wanted: bool,
+    /// The volume's choice of checksums changes between its engines; the numbers that say how.
+    fickle: Option<Rng>,
     /// Blocks that have rotten on some disk: members may say different things of them, or have.
     places: BTreeSet<u64>,
 }
@@ -35,7 +39,15 @@ impl Rots {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed.rotate_left(29) ^ 0x0bad_b175);
         let wanted = rng.permille(600);
-        Self { rng, wanted, places: BTreeSet::new() }
+        let mut choices = Rng::new(seed.rotate_left(41) ^ 0xc401_ce55);
+        let fickle = choices.permille(300).then_some(choices);
+        Self { rng, wanted, fickle, places: BTreeSet::new() }
+    }
+
+    /// How the next engine keeps checksums: few in memory, so that pages are read again.
+    pub(crate) fn sum_options(&mut self) -> SumOptions {
+        let kept = self.fickle.as_mut().is_none_or(|choices| choices.permille(500));
+        SumOptions { kept, blocks: SUM_BLOCKS, zero: sum(0), cached_regions: 1 }
     }
 }
 
@@ -47,11 +59,6 @@ fn sum(value: u64) -> u32 {
 
 pub(crate) fn sums(values: &[u64]) -> Arc<[u32]> {
     values.iter().map(|value| sum(*value)).collect()
-}
-
-/// How engines of a run keep checksums: few in memory, so that pages are read again.
-pub(crate) fn sum_options() -> SumOptions {
-    SumOptions { blocks: 1, zero: sum(0), cached_regions: 1 }
 }
 
 /// What was written there.

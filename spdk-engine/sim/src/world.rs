@@ -29,7 +29,7 @@ use crate::model_bug::ModelBug;
 use crate::replica::{Admission, Attach, DiskIo, Replica};
 use crate::revert::{Reverts, Serve};
 use crate::rng::Rng;
-use crate::rot::{Rots, cured, sum_options};
+use crate::rot::{Rots, SUM_BLOCKS, cured};
 use crate::snapshot::Snapshots;
 
 /// Replicas of a volume.
@@ -452,7 +452,7 @@ impl World {
         // Some are of a time without checksums.
         let room = |r: usize| match (scenario.seed / 8) % 16 {
             old @ 0..=5 if old == r as u64 || old > 4 => geometry.blocks(),
-            _ => SumsArea::new(&geometry, sum_options().blocks).end(),
+            _ => SumsArea::new(&geometry, SUM_BLOCKS).end(),
         };
         let meta: Vec<u64> =
             (0..REPLICAS).map(|r| if all || (!none && rng.permille(600)) { room(r) } else { 0 }).collect();

@@ -139,8 +139,12 @@ impl<'a> Soak<'a> {
         let mut volumes = Vec::new();
         for number in 0..config.volumes {
             let name = format!("chaos-{number}");
+            let size = format!("{}MiB", config.mib);
+            let choices = [&["--checksums"][..], &[], &["--checksums", "--write-through"], &[]];
+            let create =
+                [&["volume", "create", &name, "--size", &size], choices[volumes.len() % choices.len()]].concat();
             // Nodes that have just come say only after a moment that they and their disks are ready.
-            while let Err(error) = cluster.create(&name, config.mib) {
+            while let Err(error) = cluster.cli(&create) {
                 ensure!(error.to_string().contains("has no room") && began.elapsed() < PATIENCE, "{error:#}");
                 std::thread::sleep(Duration::from_millis(100));
             }

@@ -56,7 +56,15 @@ pub async fn run(
         let size = size(client, Some(&taken), None).await?;
         let min_in_sync = found.spec.min_in_sync.min(replicas);
         let source = Some(from);
-        let spec = VolumeSpec { source, number_of_replicas: replicas, min_in_sync, ..VolumeSpec::with_size(size) };
+        let VolumeSpec { checksums, write_through, .. } = found.spec;
+        let spec = VolumeSpec {
+            source,
+            number_of_replicas: replicas,
+            min_in_sync,
+            checksums,
+            write_through,
+            ..VolumeSpec::with_size(size)
+        };
         room::require(client, new, &spec).await?;
         volume::create(client, new, spec).await?;
         volume::wait_created(client, new, limit).await?;

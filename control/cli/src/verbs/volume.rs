@@ -53,6 +53,12 @@ pub enum VolumeVerb {
         /// Fewest copies that must have a write before it is acknowledged.
         #[arg(long, default_value_t = 1, allow_hyphen_values = true, value_parser = copies())]
         min_in_sync: u32,
+        /// Keep checksums beside the data: what a disk has changed is never read, and is repaired.
+        #[arg(long)]
+        checksums: bool,
+        /// Acknowledge a write only when it is durable on all copies. It cannot be changed later.
+        #[arg(long)]
+        write_through: bool,
         /// Declare it even if there is no room yet, and do not wait for its copies.
         #[arg(long)]
         no_wait: bool,
@@ -259,7 +265,18 @@ fn parse_nqn(text: &str) -> Result<String, String> {
 
 pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool) -> Result<()> {
     match verb {
-        VolumeVerb::Create { name, size, from_snapshot, full, replicas, min_in_sync, no_wait, timeout } => {
+        VolumeVerb::Create {
+            name,
+            size,
+            from_snapshot,
+            full,
+            replicas,
+            min_in_sync,
+            checksums,
+            write_through,
+            no_wait,
+            timeout,
+        } => {
             name::validate_volume_name(&name)?;
             let size = clone::size(client, from_snapshot.as_deref(), size).await?;
             let source = from_snapshot.map(|snapshot| VolumeSource { snapshot, full });
@@ -267,7 +284,14 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
                 Some(replicas) => replicas,
                 None => setting::in_force(client).await?.default_replica_count,
             };
-            let spec = VolumeSpec { source, number_of_replicas: replicas, min_in_sync, ..VolumeSpec::with_size(size) };
+            let spec = VolumeSpec {
+                source,
+                number_of_replicas: replicas,
+                min_in_sync,
+                checksums,
+                write_through,
+                ..VolumeSpec::with_size(size)
+            };
             if min_in_sync > replicas {
                 bail!("--min-in-sync {min_in_sync}: at most --replicas, which is {replicas}, is allowed");
             }

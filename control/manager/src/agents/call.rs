@@ -100,10 +100,11 @@ async fn send(
             let _: pb::DeleteReplicaResponse = ask!(ReplicasClient.delete_replica, message);
             Some(AgentChange::Replica(name, None))
         }
-        AgentCall::StartEngine { volume, size_bytes, replicas, allowed_hosts, uuid } => {
+        AgentCall::StartEngine { volume, size_bytes, replicas, allowed_hosts, uuid, checksums, write_through } => {
             let replicas = replicas.into_iter().map(|(name, address)| member(name, address)).collect();
             let size_bytes = bytes(size_bytes);
-            let message = pb::StartEngineRequest { volume, size_bytes, replicas, allowed_hosts, uuid };
+            let message =
+                pb::StartEngineRequest { volume, size_bytes, replicas, allowed_hosts, uuid, checksums, write_through };
             engine(ask!(EnginesClient.start_engine, message))
         }
         AgentCall::StopEngine { volume } => engine(ask!(EnginesClient.stop_engine, pb::StopEngineRequest { volume })),

@@ -85,6 +85,8 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         replica_addresses: recorded_addresses(pass, config),
         allowed_hosts: allowed_hosts(pass, node),
         uuid: pass.old.uid().unwrap_or_default(),
+        checksums: pass.new.spec.checksums,
+        write_through: pass.new.spec.write_through,
         image: String::new(),
     };
     let engine_name = name::engine_name(pass.name);

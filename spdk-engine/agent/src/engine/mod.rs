@@ -43,6 +43,7 @@ use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
 use crate::machine::Machine;
 use crate::replica::check_size;
+use crate::rpc::MirrorOptions;
 use crate::state::slots::SlotsError;
 use crate::state::{EngineStore, EngineWish, MemberWish};
 use crate::supervise::PlaneStatus;
@@ -407,6 +408,7 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         uuid,
         members,
         allowed_hosts: request.allowed_hosts,
+        options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
         instances: Vec::new(),
         served: None,
         must_detach: BTreeSet::new(),

@@ -405,6 +405,10 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         changed: leg.changed,
     };
     let replica_of = |id| params.legs.iter().find(|leg| leg.leg == id).map(|leg| leg.replica.as_str().to_owned());
+    // What was acknowledged of a volume that writes through was durable, so no host remembers more than the copies have.
+    // A stock data plane promises nothing of forced unit access.
+    let was_durable = wish.options.write_through && !known.planes.values().any(|plane| build::is_stock(plane));
+    let hosts_must_detach = params.hosts_must_detach && !was_durable;
     let mut mirror = MirrorParams {
         name: build::mirror_name(&wish.volume),
         uuid: build::mirror_uuid(&wish.uuid).to_string(),
@@ -419,7 +423,8 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         reverted: params.meta.as_ref().is_some_and(|meta| meta.reverted),
         outdated: params.meta.as_ref().is_some_and(|meta| meta.outdated),
         flushed: params.flushed,
-        hosts_must_detach: params.hosts_must_detach,
+        hosts_must_detach,
+        options: wish.options,
     };
     if !attempt.plane.has_mirror()
         && let Some(source) = mirror.equalise_from.take()
@@ -440,7 +445,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         identity: identity.clone(),
         config,
         planes: known.planes.clone(),
-        hosts_must_detach: params.hosts_must_detach,
+        hosts_must_detach,
         closing: false,
     })
 }

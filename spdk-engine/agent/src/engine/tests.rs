@@ -258,6 +258,8 @@ impl Cluster {
             replicas: self.nodes.iter().zip(NAMES).map(|(node, name)| node.member(name)).collect(),
             allowed_hosts: vec!["nqn.2014-08.org.example:host-1".to_owned()],
             uuid: UUID.to_owned(),
+            checksums: true,
+            write_through: false,
         }
     }
 
@@ -471,6 +473,22 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     let engine = engines.set_hosts("v", vec![HOST.to_owned(), other.to_owned()]).await.unwrap();
     assert_eq!(cluster.nodes[0].admitted(), [HOST, other]);
     assert!(engine.message.is_empty(), "{}", engine.message);
+}
+
+/// Rule 1: what was acknowledged of a volume that writes through is not lost with power, so its hosts go on.
+#[tokio::test]
+async fn rule_01_hosts_of_a_volume_that_writes_through_are_served_after_all_machines_lost_power() {
+    let mut cluster = cluster(2).await;
+    let request = pb::StartEngineRequest { write_through: true, ..cluster.request() };
+    cluster.nodes[0].services.engines.start(request).await.unwrap();
+    cluster.nodes[0].wait_engine("open", |e| e.state() == pb::State::Running).await;
+    cluster.nodes.iter().for_each(Node::lose_power);
+    for node in &mut cluster.nodes {
+        node.boot("b2", &cluster.arbiter).await;
+    }
+    cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
+    assert_eq!(cluster.nodes[0].created()["options"]["write_through"], json!(true));
+    assert_eq!(cluster.nodes[0].admitted(), [HOST]);
 }
 
 /// Rule 1: a session that ends while a superblock is read costs nothing: the replica is promoted and read once more.

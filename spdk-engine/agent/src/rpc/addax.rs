@@ -92,6 +92,16 @@ pub struct LegParams {
     pub changed: bool,
 }
 
+/// What a volume has chosen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MirrorOptions {
+    /// Checksums are kept beside the data, and every read is compared.
+    pub checksums: bool,
+    /// Every change is durable on all members when it is acknowledged.
+    pub write_through: bool,
+}
+
 /// What a mirror is made of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MirrorParams {
@@ -126,6 +136,8 @@ pub struct MirrorParams {
     pub flushed: bool,
     /// No member is certain to hold every acknowledged write, and hosts that were attached are refused.
     pub hosts_must_detach: bool,
+    /// What the volume has chosen.
+    pub options: MirrorOptions,
 }
 
 #[expect(clippy::ref_option, reason = "the form that serde calls")]

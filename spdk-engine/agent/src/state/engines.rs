@@ -15,6 +15,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::slots::{Slots, SlotsError};
+use crate::rpc::MirrorOptions;
 
 /// Instances remembered per volume; older ones cannot be at the arbiter any more, as each opens on top of the last.
 const INSTANCES_MAX: usize = 8;
@@ -49,6 +50,9 @@ pub struct EngineWish {
     pub members: BTreeMap<String, MemberWish>,
     /// Hosts that may connect.
     pub allowed_hosts: Vec<String>,
+    /// What the volume has chosen.
+    #[serde(default)]
+    pub options: MirrorOptions,
     /// Engine instances that this agent used for it, newest last.
     #[serde(default)]
     pub instances: Vec<String>,
@@ -163,6 +167,7 @@ mod tests {
             size: 1,
             uuid: uuid::Uuid::nil(),
             members: BTreeMap::new(),
+            options: MirrorOptions::default(),
             allowed_hosts: vec!["h1".to_owned(), "h2".to_owned()],
             instances: Vec::new(),
             served: None,
@@ -184,6 +189,7 @@ mod tests {
             size: 1,
             uuid: uuid::Uuid::new_v4(),
             members: BTreeMap::new(),
+            options: MirrorOptions::default(),
             allowed_hosts: vec!["h".to_owned()],
             instances: Vec::new(),
             served: None,

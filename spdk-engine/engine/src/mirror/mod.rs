@@ -18,6 +18,7 @@ mod legs;
 mod revert;
 mod scrub;
 mod snapshot;
+mod write_through;
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -43,6 +44,7 @@ use crate::rpc::{Methods, RpcError, RpcResult, When};
 use convert::ConfigJson;
 use device::{Device, Table};
 use legs::{Claims, LegParams, claim};
+use write_through::WriteThrough;
 
 /// How long a lost connection is waited for unless the caller says (rule 12). Less than the second for which I/O may stand
 /// still, since the swap that takes the member out is within that second, too.
@@ -78,6 +80,7 @@ pub struct MirrorBdev {
     num_blocks: AtomicU64,
     home: CoreId,
     volume: String,
+    write_through: bool,
 }
 
 impl Bdev for MirrorBdev {
@@ -89,7 +92,8 @@ impl Bdev for MirrorBdev {
     }
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
         let device = Table::find(core, &self.info.name).ok_or_else(|| BdevError::NotFound(self.info.name.clone()))?;
-        Ok(Rc::new(MirrorChannel(device)))
+        let channel = MirrorChannel(device);
+        Ok(if self.write_through { Rc::new(WriteThrough::over(channel)) } else { Rc::new(channel) })
     }
     fn home(&self) -> Option<CoreId> {
         Some(self.home)
@@ -158,13 +162,15 @@ fn leg_dropped(core: &Core, name: &str, replica: &str) {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
 struct CreateOptions {
     grace_ms: Option<u64>,
     hung_ms: Option<u64>,
-    /// Keep checksums beside the data and compare what is read; true unless it is said.
-    checksums: Option<bool>,
+    /// Keep checksums beside the data and compare what is read.
+    checksums: bool,
+    /// Every change is durable on all members when it is acknowledged.
+    write_through: bool,
 }
 
 #[derive(Deserialize)]
@@ -195,7 +201,8 @@ struct Create {
     /// No member is certain to hold every acknowledged write; the caller refuses hosts until they have detached.
     #[serde(default)]
     hosts_must_detach: bool,
-    options: Option<CreateOptions>,
+    #[serde(default)]
+    options: CreateOptions,
 }
 
 fn refuse(text: impl Into<String>) -> RpcError {
@@ -221,10 +228,12 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         physical_block_size: 4096,
         optimal_io_boundary: 0,
         io_types: IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE },
+        // Also of one that writes through: a stock replica may need the flushes of hosts.
         write_cache: true,
     };
     let num_blocks = AtomicU64::new(info.num_blocks);
-    let bdev = Arc::new(MirrorBdev { info, num_blocks, home, volume: request.volume.clone() });
+    let write_through = request.options.write_through;
+    let bdev = Arc::new(MirrorBdev { info, num_blocks, home, volume: request.volume.clone(), write_through });
     let mirror = Rc::new(Mirror {
         bdev: Arc::clone(&bdev),
         home,
@@ -270,13 +279,11 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
     let hash_blocks = device::hash::hash_blocks(request.block_size);
     let mut options =
         mirror_core::Options { grace_ns: GRACE_NS, hash_blocks, paced: true, ..mirror_core::Options::default() };
-    if request.options.as_ref().and_then(|o| o.checksums).unwrap_or(true) {
-        options.sums = device::sums::sum_options(request.block_size);
-    }
-    if let Some(hung_ms) = request.options.as_ref().and_then(|o| o.hung_ms) {
+    options.sums = device::sums::sum_options(request.block_size, request.options.checksums);
+    if let Some(hung_ms) = request.options.hung_ms {
         options.hung_ns = hung_ms.saturating_mul(NANOS_PER_MS);
     }
-    if let Some(grace_ms) = request.options.as_ref().and_then(|o| o.grace_ms) {
+    if let Some(grace_ms) = request.options.grace_ms {
         options.grace_ns = grace_ms.saturating_mul(NANOS_PER_MS);
     }
     let mut legs = Vec::new();

@@ -53,7 +53,7 @@ struct World {
 }
 
 fn sums(geometry: &Geometry) -> Sums {
-    Sums::new(geometry, SumOptions { blocks: UNIT, zero: ZERO, cached_regions: 2 }, 5).unwrap()
+    Sums::new(geometry, SumOptions { kept: true, blocks: UNIT, zero: ZERO, cached_regions: 2 }, 5).unwrap()
 }
 
 /// One checksum tells two blocks apart.

@@ -80,6 +80,11 @@ impl Owner {
             self.phase = Phase::Lost(format!("the data plane ({}) can serve no volumes", plane.version));
             return;
         }
+        if self.wish.options.write_through && !plane.has_mirror() {
+            self.phase =
+                Phase::Lost(format!("the data plane ({}) cannot serve a volume with writeThrough", plane.version));
+            return;
+        }
         match self.adopt(&plane).await {
             Ok(true) => return,
             Ok(false) => {}

@@ -32,10 +32,10 @@ const PLACES_MAX: usize = 32;
 type Sums = SmallVec<[u32; 32]>;
 
 /// How a volume keeps checksums; `None` when its blocks are too large for it.
-pub(in crate::mirror) fn sum_options(block_size: u32) -> Option<SumOptions> {
+pub(in crate::mirror) fn sum_options(block_size: u32, kept: bool) -> Option<SumOptions> {
     let blocks = sum_blocks(block_size);
     let zero = checksum(&[0; UNIT]);
-    (block_size <= SUM_UNIT).then_some(SumOptions { blocks, zero, cached_regions: CACHED_REGIONS })
+    (block_size <= SUM_UNIT).then_some(SumOptions { kept, blocks, zero, cached_regions: CACHED_REGIONS })
 }
 
 /// The status is told anew when a scrub has done another such part of the volume.
@@ -243,6 +243,6 @@ mod tests {
         let shifted = [Buf::copy_of(&[1; 512]).into_slice(), Buf::copy_of(&bytes[..UNIT + 100]).into_slice()];
         assert_eq!(sums_of(&shifted, 3584).as_slice(), &whole[..1]);
         assert!(sums_of(&cut(&[]), 100).len() == 2 && sums_of(&[], 0).is_empty());
-        assert!(sum_options(8192).is_none() && sum_options(512).is_some_and(|o| o.blocks == 8));
+        assert!(sum_options(8192, true).is_none() && sum_options(512, true).is_some_and(|o| o.blocks == 8));
     }
 }

@@ -1,0 +1,108 @@
+//! A volume without a volatile cache: every change is durable on all members when it is acknowledged (rule 1).
+//!
+//! *What it is.* A channel in front of the mirror's. Writes get forced unit access. Deallocations and zeroes have no such
+//! flag, so a flush follows them, and its answer is theirs.
+//!
+//! *When things fail.* A change that fails is answered at once; one whose flush fails is answered with that error.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use crate::bdev::{Bufs, Channel, Io, IoOp, IoSink, IoStatus};
+use crate::reactor::Core;
+
+/// Tags of the two steps.
+const CHANGE: u64 = 0;
+const FLUSH: u64 = 1;
+
+/// See the module.
+pub(super) struct WriteThrough<C>(Rc<C>);
+
+impl<C> WriteThrough<C> {
+    pub(super) fn over(channel: C) -> Self {
+        Self(Rc::new(channel))
+    }
+}
+
+impl<C: Channel + 'static> Channel for WriteThrough<C> {
+    fn submit(&self, core: &Core, mut io: Io) {
+        match io.op {
+            IoOp::Write { .. } => io.op = IoOp::Write { fua: true },
+            IoOp::Unmap | IoOp::WriteZeroes => {
+                let (op, lba, blocks) = (io.op, io.lba, io.blocks);
+                let sink = Rc::new(ThenFlush { channel: Rc::clone(&self.0), host: Cell::new(Some(io)) });
+                io = Io::new(op, lba, blocks, Bufs::new(), sink, CHANGE);
+            }
+            IoOp::Read | IoOp::Flush | IoOp::Compare | IoOp::Hash | IoOp::Reset => {}
+        }
+        self.0.submit(core, io);
+    }
+}
+
+/// A host's change that waits for its flush.
+struct ThenFlush<C> {
+    channel: Rc<C>,
+    host: Cell<Option<Io>>,
+}
+
+impl<C: Channel + 'static> IoSink for ThenFlush<C> {
+    fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
+        if tag == CHANGE && status.is_success() {
+            Rc::clone(&self.channel).submit(core, Io::new(IoOp::Flush, 0, 0, Bufs::new(), self, FLUSH));
+        } else if let Some(host) = self.host.take() {
+            core.complete(host, status);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use nvme_wire::Status;
+
+    use super::*;
+    use crate::testing::World;
+
+    struct Noting {
+        seen: RefCell<Vec<IoOp>>,
+        fails: Option<IoOp>,
+    }
+
+    impl Channel for Noting {
+        fn submit(&self, core: &Core, io: Io) {
+            self.seen.borrow_mut().push(io.op);
+            let status = if self.fails == Some(io.op) { Status::WRITE_FAULT } else { Status::SUCCESS };
+            core.complete(io, status);
+        }
+    }
+
+    struct Answer(Cell<Option<bool>>);
+
+    impl IoSink for Answer {
+        fn io_done(self: Rc<Self>, _: &Core, _: u64, status: IoStatus) {
+            self.0.set(Some(status.is_success()));
+        }
+    }
+
+    /// What the mirror had been asked when the host got its answer, and whether that was a success.
+    fn run(op: IoOp, fails: Option<IoOp>) -> (Vec<IoOp>, bool) {
+        let mut world = World::new(1, |_| {});
+        let channel = WriteThrough::over(Noting { seen: RefCell::default(), fails });
+        let answer = Rc::new(Answer(Cell::new(None)));
+        channel.submit(&world.core(1), Io::new(op, 0, 1, Bufs::new(), answer.clone(), 7));
+        world.until(|| answer.0.get().is_some());
+        (channel.0.seen.take(), answer.0.get().unwrap())
+    }
+
+    #[test]
+    fn rule_01_no_change_is_acknowledged_before_it_is_durable() {
+        assert_eq!(run(IoOp::Write { fua: false }, None), (vec![IoOp::Write { fua: true }], true));
+        assert_eq!(run(IoOp::Read, None), (vec![IoOp::Read], true));
+        for op in [IoOp::Unmap, IoOp::WriteZeroes] {
+            assert_eq!(run(op, None), (vec![op, IoOp::Flush], true));
+            assert_eq!(run(op, Some(IoOp::Flush)), (vec![op, IoOp::Flush], false));
+            assert_eq!(run(op, Some(op)), (vec![op], false));
+        }
+    }
+}
