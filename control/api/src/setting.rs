@@ -110,6 +110,10 @@ pub const VERIFY_INTERVAL_DAYS: &str = "verify-interval-days";
 pub const NODE_LEASE_DURATION_SECONDS: &str = "node-lease-duration-seconds";
 /// How often a node gives a sign of life.
 pub const NODE_LEASE_RENEW_SECONDS: &str = "node-lease-renew-seconds";
+/// How many MiB per second all rebuilds may copy.
+pub const REBUILD_BANDWIDTH_CLUSTER_LIMIT: &str = "rebuild-bandwidth-cluster-limit";
+/// How many MiB per second one node's rebuilds may copy.
+pub const REBUILD_BANDWIDTH_PER_NODE_LIMIT: &str = "rebuild-bandwidth-per-node-limit";
 
 /// Every setting that exists, by name.
 pub const SETTINGS: &[SettingInfo] = &[
@@ -136,6 +140,18 @@ pub const SETTINGS: &[SettingInfo] = &[
         type_: SettingType::Integer { min: 1, max: 300 },
         default: "4",
         doc: "Seconds between two signs of life of a node; at most a third of `node-lease-duration-seconds` holds.",
+    },
+    SettingInfo {
+        name: REBUILD_BANDWIDTH_CLUSTER_LIMIT,
+        type_: SettingType::Integer { min: 0, max: 1_000_000 },
+        default: "0",
+        doc: "MiB per second that the rebuilds of the cluster copy together, shared by the nodes that rebuild; 0 for any.",
+    },
+    SettingInfo {
+        name: REBUILD_BANDWIDTH_PER_NODE_LIMIT,
+        type_: SettingType::Integer { min: 0, max: 1_000_000 },
+        default: "0",
+        doc: "MiB per second that the engines of one node copy together for rebuilds and scrubs; 0 for any.",
     },
     SettingInfo {
         name: RECOVERY_GENERATION,
@@ -333,6 +349,10 @@ pub struct Settings {
     pub node_lease_duration_seconds: i64,
     /// See [`NODE_LEASE_RENEW_SECONDS`].
     pub node_lease_renew_seconds: i64,
+    /// See [`REBUILD_BANDWIDTH_CLUSTER_LIMIT`].
+    pub rebuild_bandwidth_cluster_limit: u32,
+    /// See [`REBUILD_BANDWIDTH_PER_NODE_LIMIT`].
+    pub rebuild_bandwidth_per_node_limit: u32,
     /// See [`RECOVERY_GENERATION`].
     pub recovery_generation: u32,
     /// See [`REPLICA_REPLENISHMENT_WAIT_INTERVAL`]; in seconds.
@@ -374,6 +394,8 @@ impl Settings {
             default_replica_count: count(DEFAULT_REPLICA_COUNT),
             node_lease_duration_seconds: number(NODE_LEASE_DURATION_SECONDS),
             node_lease_renew_seconds: number(NODE_LEASE_RENEW_SECONDS),
+            rebuild_bandwidth_cluster_limit: count(REBUILD_BANDWIDTH_CLUSTER_LIMIT),
+            rebuild_bandwidth_per_node_limit: count(REBUILD_BANDWIDTH_PER_NODE_LIMIT),
             recovery_generation: count(RECOVERY_GENERATION),
             replica_replenishment_wait_seconds: number(REPLICA_REPLENISHMENT_WAIT_INTERVAL),
             replica_soft_anti_affinity: text(REPLICA_SOFT_ANTI_AFFINITY) == "true",

@@ -295,6 +295,11 @@ pub enum AgentCall {
         /// The hosts that may connect; nobody else may.
         allowed_hosts: Vec<String>,
     },
+    /// Limit what all rebuilds of the node's engines copy together.
+    SetRebuildLimit {
+        /// 0 for no limit.
+        bytes_per_second: u64,
+    },
     /// Put another record in the place of one that is gone, old, or names only copies that are lost.
     RecoverVolume(Recovery),
     /// Take a snapshot of an open volume on all its replicas in sync. The record says what came of it.
@@ -400,6 +405,8 @@ pub struct Revert {
 /// What a call is about: failures are kept by it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CallTarget {
+    /// The node's limit on rebuilds.
+    RebuildLimit,
     /// A disk, by its name on the node.
     Disk(String),
     /// A replica, by its name.
@@ -438,6 +445,7 @@ impl AgentCall {
             AgentCall::AddReplica { volume, replica, .. } | AgentCall::RemoveReplica { volume, replica } => {
                 CallTarget::Member(volume.clone(), replica.clone())
             }
+            AgentCall::SetRebuildLimit { .. } => CallTarget::RebuildLimit,
             AgentCall::RecoverVolume(recovery) => CallTarget::Recovery(recovery.volume.clone(), recovery.id.clone()),
             AgentCall::CreateSnapshot { snapshot, uuid, .. } => CallTarget::Snapshot(snapshot.clone(), uuid.clone()),
             AgentCall::ExpandVolume { volume, size_bytes } => CallTarget::Expansion(volume.clone(), *size_bytes),

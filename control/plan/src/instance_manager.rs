@@ -12,7 +12,7 @@ use jiff::Timestamp;
 
 use crate::action::{Action, AgentCall, CallTarget, Object};
 use crate::observed::{AgentView, Observed};
-use crate::write;
+use crate::{rebuilds, write};
 
 /// What is to be done for an instance manager now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -39,6 +39,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     }
     let mut actions = write::patches(old, &new);
     actions.extend(stop_old_engines(observed, node, now));
+    actions.extend(rebuilds::limit(observed, node, now));
     actions
 }
 

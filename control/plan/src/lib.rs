@@ -24,6 +24,7 @@ pub mod instance_manager;
 pub mod node;
 pub mod observed;
 pub mod ownership;
+mod rebuilds;
 pub mod recurring;
 pub mod related;
 mod replenish;

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use addax_api::ResourceExt;
+use addax_api::engine::Mode;
 use addax_api::integrity::Damage;
 use addax_api::node::{DiskSpec, DiskType, RemoteNamespace, UnmanagedLvol};
 use addax_api::replica::SnapshotProgress;
@@ -97,6 +98,8 @@ pub struct AgentView {
     pub data_plane_instance: String,
     /// Version of the agent's interface.
     pub api_version: u32,
+    /// Bytes per second that its rebuilds keep to; 0 for any.
+    pub rebuild_limit: u64,
     /// Disks, by name.
     pub disks: BTreeMap<String, AgentDisk>,
     /// Replicas, by name.
@@ -331,6 +334,12 @@ pub trait Tabled: ResourceExt {
         None
     }
 
+    /// Whether it is one of the few that plans of other volumes look for: an engine with a replica that it does not call in
+    /// sync, a replica that begins as a snapshot.
+    fn is_notable(&self) -> bool {
+        false
+    }
+
     /// The owner that the object's status names; empty for none.
     fn owner(&self) -> &str;
 
@@ -351,7 +360,7 @@ pub trait Tabled: ResourceExt {
 }
 
 macro_rules! tabled {
-    ($kind:ident $(, volume = $volume:expr)? $(, node = $node:expr)?) => {
+    ($kind:ident $(, volume = $volume:expr)? $(, node = $node:expr)? $(, notable = $notable:expr)?) => {
         impl Tabled for $kind {
             const KIND: Kind = Kind::$kind;
 
@@ -361,6 +370,9 @@ macro_rules! tabled {
             $(fn volume(&self) -> Option<&str> {
                 let read: fn(&Self) -> &str = $volume;
                 Some(read(self))
+            })?
+            $(fn is_notable(&self) -> bool {
+                $notable(self)
             })?
             $(fn node(&self) -> Option<&str> {
                 let read: fn(&Self) -> &str = $node;
@@ -372,13 +384,22 @@ macro_rules! tabled {
 
 tabled!(Volume, node = |o| &o.spec.node_id);
 tabled!(VolumeAttachment, volume = |o| &o.spec.volume);
-tabled!(Engine, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id);
-tabled!(Replica, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id);
+tabled!(Engine, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_unsettled);
+tabled!(Replica, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = begins_as_snapshot);
 tabled!(Node);
 tabled!(InstanceManager, node = |o| &o.spec.node_id);
 tabled!(Setting);
 tabled!(Snapshot, volume = |o| &o.spec.volume);
 tabled!(RecurringJob);
+
+fn is_unsettled(engine: &Engine) -> bool {
+    let mode = |name: &String| Some(engine.status.as_ref()?.replica_modes.get(name)?.mode);
+    engine.spec.replica_addresses.keys().any(|name| mode(name) != Some(Mode::RW))
+}
+
+fn begins_as_snapshot(replica: &Replica) -> bool {
+    !replica.spec.sources.is_empty() || !replica.spec.copy_of.is_empty()
+}
 
 /// The objects of one kind, by name, with indexes by volume and by node.
 #[derive(Clone, Debug)]
@@ -386,11 +407,17 @@ pub struct Table<T> {
     objects: BTreeMap<String, Arc<T>>,
     by_volume: BTreeMap<String, BTreeSet<String>>,
     by_node: BTreeMap<String, BTreeSet<String>>,
+    notable: BTreeSet<String>,
 }
 
 impl<T> Default for Table<T> {
     fn default() -> Self {
-        Self { objects: BTreeMap::new(), by_volume: BTreeMap::new(), by_node: BTreeMap::new() }
+        Self {
+            objects: BTreeMap::new(),
+            by_volume: BTreeMap::new(),
+            by_node: BTreeMap::new(),
+            notable: BTreeSet::new(),
+        }
     }
 }
 
@@ -405,12 +432,16 @@ impl<T: Tabled> Table<T> {
         if let Some(node) = object.node() {
             self.by_node.entry(node.to_owned()).or_default().insert(name.clone());
         }
+        if object.is_notable() {
+            self.notable.insert(name.clone());
+        }
         self.objects.insert(name, object);
     }
 
     /// Takes an object out.
     pub fn remove(&mut self, name: &str) -> Option<Arc<T>> {
         let object = self.objects.remove(name)?;
+        self.notable.remove(name);
         if let Some(volume) = object.volume() {
             forget(&mut self.by_volume, volume, name);
         }
@@ -458,6 +489,11 @@ impl<T: Tabled> Table<T> {
     /// The objects that stand on the node, by name.
     pub fn on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a T> + use<'a, T> {
         self.pick(&self.by_node, node)
+    }
+
+    /// The objects that are [notable](Tabled::is_notable), by name.
+    pub fn notable(&self) -> impl Iterator<Item = &T> {
+        self.notable.iter().filter_map(|name| self.get(name))
     }
 
     fn pick<'a>(

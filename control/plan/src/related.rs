@@ -11,7 +11,7 @@ use addax_api::{Node, Replica, Volume, condition};
 
 use crate::action::{Key, Kind};
 use crate::observed::{Observed, Tabled};
-use crate::recurring;
+use crate::{rebuilds, recurring};
 
 /// The objects that this manager has to make if they are missing; plan these once at the start.
 pub fn bootstrap(observed: &Observed) -> Vec<Key> {
@@ -57,6 +57,7 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.insert(Key::new(Kind::Volume, &engine.spec.volume_name));
                 keys.insert(Key::new(Kind::VolumeAttachment, &engine.spec.volume_name));
                 keys.insert(Key::new(Kind::InstanceManager, &engine.spec.node_id));
+                keys.extend(rebuilds::next_in_line(observed, engine));
             }
         }
         Kind::Replica => {
@@ -106,9 +107,9 @@ fn resting_under(observed: &Observed, replica: &str) -> impl Iterator<Item = Key
 
 /// The copies that may get a snapshot from a replica, as soon as it runs.
 fn getting_from<'a>(observed: &'a Observed, replica: &Replica) -> impl Iterator<Item = Key> + use<'a> {
-    let volume = replica.spec.volume_name.clone();
-    let may = move |other: &&Replica| other.spec.volume_name == volume || !other.spec.copy_of.is_empty();
-    observed.replicas.iter().filter(may).map(|other| Key::new(Kind::Replica, &other.reference().name))
+    let whole = observed.replicas.notable().filter(|other| !other.spec.copy_of.is_empty());
+    let all = observed.replicas.of_volume(&replica.spec.volume_name).chain(whole);
+    all.map(|other| Key::new(Kind::Replica, &other.reference().name))
 }
 
 /// The copies whose data is to begin as the snapshot.
@@ -116,7 +117,7 @@ fn beginning_as<'a>(observed: &'a Observed, snapshot: &str) -> impl Iterator<Ite
     let uuid =
         observed.snapshots.get(snapshot).and_then(|found| found.status.as_ref()).map(|status| status.uuid.clone());
     let begins = move |copy: &&Replica| !copy.spec.copy_of.is_empty() && Some(&copy.spec.copy_of) == uuid.as_ref();
-    observed.replicas.iter().filter(begins).map(|copy| Key::new(Kind::Replica, &copy.reference().name))
+    observed.replicas.notable().filter(begins).map(|copy| Key::new(Kind::Replica, &copy.reference().name))
 }
 
 /// The volumes that are to begin as the snapshot.

@@ -1,8 +1,8 @@
 //! Bringing a volume back to its wanted number of copies, and taking away what is too much.
 //!
 //! *Rules.* While the volume is attached and degraded: first a failed replica that runs again is used again, because
-//! most of its data is good; only when none has come back within the wait is a new one made. One rebuild at a time per
-//! volume, and a limited number at a time per receiving node. A failed replica is removed only when the volume is
+//! most of its data is good; only when none has come back within the wait is a new one made. All that a volume lacks are
+//! rebuilt together, so that one read feeds them, but a limited number at a time per receiving node. A failed replica is removed only when the volume is
 //! complete without it, and of copies in sync only those beyond the wanted number. A copy on a disk that is to be emptied
 //! (see [`evict`]) is treated as if the volume lacked it already, but is removed last.
 //!
@@ -24,7 +24,7 @@ use crate::observed::Tabled;
 use crate::scheduler::{Request, Scheduler};
 use crate::source::Begin;
 use crate::volume::{Pass, address_of, serving, state_of};
-use crate::write;
+use crate::{rebuilds, write};
 
 /// How often a rebuild of one replica may fail before another replica is made.
 const RETRIES_MAX: u32 = 5;
@@ -32,6 +32,8 @@ const RETRIES_MAX: u32 = 5;
 const BACKOFF_FIRST_SECONDS: i64 = 10;
 /// The longest wait after a failed rebuild, in seconds.
 const BACKOFF_MAX_SECONDS: i64 = 180;
+/// How often a replica that waits for its turn on its node looks by itself, in seconds.
+const TURN_SECONDS: i64 = 5;
 
 /// Makes new copies, and removes surplus ones, of an attached volume.
 pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
@@ -158,14 +160,17 @@ pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<Begin>) {
     }
 }
 
-/// Gives the engine one more replica to rebuild, if the volume lacks one and nothing is being rebuilt.
+/// Gives the engine as many replicas to rebuild as the volume lacks.
 pub(crate) fn choose_rebuild(
     pass: &mut Pass<'_>,
     config: &VolumeConfig,
     addresses: &mut BTreeMap<String, ReplicaAddress>,
 ) {
-    let busy = addresses.keys().any(|name| !config.is_in_sync(name)) || !config.rebuilding.is_empty();
-    if busy || evict::staying(pass, config).len() >= pass.new.spec.number_of_replicas as usize {
+    let joining: BTreeSet<&String> =
+        addresses.keys().chain(&config.rebuilding).filter(|name| !config.is_in_sync(name)).collect();
+    let has = evict::staying(pass, config).len() + joining.len();
+    let mut lacking = (pass.new.spec.number_of_replicas as usize).saturating_sub(has);
+    if lacking == 0 {
         return;
     }
     let mut candidates: Vec<(u32, bool, String)> = Vec::new();
@@ -180,14 +185,26 @@ pub(crate) fn choose_rebuild(
             Readiness::No => {}
         }
     }
-    let Some((_, _, chosen)) = candidates.into_iter().min() else {
-        pass.actions.extend(due.into_iter().min().map(Action::RequeueAt));
-        return;
-    };
-    if let (Some(address), Some(replica)) = (address_of(pass, &chosen), pass.replicas.get_mut(&chosen)) {
+    candidates.sort();
+    let limit = pass.settings.concurrent_replica_rebuild_per_node_limit as usize;
+    let mut receiving: BTreeMap<String, usize> = BTreeMap::new();
+    for (_, _, name) in candidates {
+        let (Some(address), Some(replica)) = (address_of(pass, &name), pass.replicas.get_mut(&name)) else { continue };
+        let node = &replica.spec.node_id;
+        let count = receiving.entry(node.clone()).or_insert_with(|| rebuilds::received_by(pass.observed, node));
+        if *count >= limit {
+            due.extend((limit > 0).then(|| write::after(pass.now, TURN_SECONDS)));
+            continue;
+        }
+        *count += 1;
         replica.spec.failed_at = None;
-        addresses.insert(chosen, address);
+        addresses.insert(name, address);
+        lacking -= 1;
+        if lacking == 0 {
+            return;
+        }
     }
+    pass.actions.extend(due.into_iter().min().map(Action::RequeueAt));
 }
 
 enum Readiness {
@@ -221,8 +238,7 @@ fn readiness(
         && replica.status.as_ref().is_some_and(|status| status.size >= config.size)
         && pass.is_node_up(node)
         && replica.spec.rebuild_retry_count < RETRIES_MAX
-        && address_of(pass, name).is_some()
-        && rebuilds_on(pass, node) < pass.settings.concurrent_replica_rebuild_per_node_limit as usize;
+        && address_of(pass, name).is_some();
     if !usable {
         return Readiness::No;
     }
@@ -245,16 +261,6 @@ fn not_before(pass: &Pass<'_>, name: &str, replica: &Replica) -> Option<Timestam
         write::after(failed_at.0, seconds)
     });
     refused.map(|failure| failure.retry_at).into_iter().chain(backoff).max()
-}
-
-/// How many replicas on the node are being rebuilt, of all volumes.
-fn rebuilds_on(pass: &Pass<'_>, node: &str) -> usize {
-    let is_rebuilding = |replica: &&Replica| {
-        let volume = pass.observed.volumes.get(&replica.spec.volume_name);
-        let config = volume.and_then(|volume| volume.status.as_ref()?.config.as_ref());
-        config.is_some_and(|config| config.rebuilding.contains(&replica.name_any()))
-    };
-    pass.observed.replicas.on_node(node).filter(is_rebuilding).count()
 }
 
 /// Removes what a complete volume does not need: failed and unused replicas, then surplus copies one by one.

@@ -226,13 +226,13 @@ pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
     let is_of = |copy: &Replica| !snapshot.is_empty() && copy.spec.copy_of == snapshot;
     let gets = |copy: &Replica| is_of(copy) && !is_made(copy) && !copy.is_deleting();
     let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || gets(copy);
-    observed.replicas.iter().filter(rests).map(|copy| copy.spec.volume_name.clone()).collect()
+    observed.replicas.notable().filter(rests).map(|copy| copy.spec.volume_name.clone()).collect()
 }
 
 /// Why a replica cannot go yet: others rest on its snapshots.
 pub(crate) fn keeps(observed: &Observed, replica: &str) -> Option<String> {
     let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.replica == replica);
-    let copies: Vec<&Replica> = observed.replicas.iter().filter(rests).collect();
+    let copies: Vec<&Replica> = observed.replicas.notable().filter(rests).collect();
     let names: Vec<String> =
         copies.iter().map(|copy| format!("{} of volume {}", copy.name_any(), copy.spec.volume_name)).collect();
     match &copies[..] {

@@ -221,6 +221,10 @@ impl World {
                 self.agent(node).engines.get_mut(volume).unwrap().allowed_hosts = allowed_hosts.clone();
                 Ok(())
             }
+            AgentCall::SetRebuildLimit { bytes_per_second } => {
+                self.agent(node).rebuild_limit = *bytes_per_second;
+                Ok(())
+            }
             AgentCall::RecoverVolume(recovery) => self.recover(recovery),
             AgentCall::CreateSnapshot { volume, uuid, .. } => self.take_snapshot(node, volume, uuid),
             AgentCall::ExpandVolume { volume, size_bytes } => self.expand(node, volume, *size_bytes),

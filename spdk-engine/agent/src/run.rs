@@ -202,8 +202,10 @@ impl Agent {
             shutdown: shutdown.clone(),
         };
         let engines = Engines::open(store, context);
-        tokio::spawn(tell_info(config.node.clone(), hub.clone(), plane.clone(), shutdown.clone()));
-        let services = Services { disks, replicas, engines, hub, shutdown: shutdown.clone() };
+        let (rebuild_limit, limit) = watch::channel(0);
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(limit_rebuilds(plane.clone(), limit.clone())));
+        tokio::spawn(tell_info(config.node.clone(), hub.clone(), plane.clone(), limit, shutdown.clone()));
+        let services = Services { disks, replicas, engines, hub, rebuild_limit, shutdown: shutdown.clone() };
         Ok(Self { config, listener, services, plane, shutdown })
     }
 
@@ -257,18 +259,44 @@ impl Agent {
 }
 
 /// Tells what the agent and its data plane are.
-async fn tell_info(node: String, hub: Hub, mut plane: watch::Receiver<PlaneStatus>, shutdown: CancellationToken) {
+async fn tell_info(
+    node: String,
+    hub: Hub,
+    mut plane: watch::Receiver<PlaneStatus>,
+    mut limit: watch::Receiver<u64>,
+    shutdown: CancellationToken,
+) {
     loop {
-        let info = describe(&node, &plane.borrow_and_update());
+        let info = describe(&node, &plane.borrow_and_update(), *limit.borrow_and_update());
         hub.set(Key::Info, Object::Info(info));
         tokio::select! {
             () = shutdown.cancelled() => return,
             changed = plane.changed() => if changed.is_err() { return },
+            changed = limit.changed() => if changed.is_err() { return },
         }
     }
 }
 
-fn describe(node: &str, status: &PlaneStatus) -> pb::Info {
+/// Gives every data plane the limit on rebuilds, and every new limit to the data plane.
+async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watch::Receiver<u64>) {
+    loop {
+        let able = plane.borrow_and_update().plane.clone().filter(|plane| plane.has("addax_set_rebuild_limit"));
+        let bytes_per_second = *limit.borrow_and_update();
+        if let Some(able) = able
+            && let Err(error) = able.client.addax_set_rebuild_limit(bytes_per_second).await
+        {
+            tracing::warn!(%error, "the data plane was not told the limit on rebuilds");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            continue;
+        }
+        tokio::select! {
+            changed = plane.changed() => if changed.is_err() { return },
+            changed = limit.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64) -> pb::Info {
     let plane = status.plane.as_ref();
     pb::Info {
         node: node.to_owned(),
@@ -277,6 +305,7 @@ fn describe(node: &str, status: &PlaneStatus) -> pb::Info {
         data_plane_instance: plane.map(|plane| plane.instance.clone()).unwrap_or_default(),
         data_plane_restarts: status.restarts,
         has_mirror: plane.is_some_and(|plane| plane.has_mirror()),
+        rebuild_limit,
     }
 }
 

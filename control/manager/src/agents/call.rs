@@ -51,6 +51,7 @@ fn deadline(call: &AgentCall) -> Duration {
         AgentCall::PutDisk { .. }
         | AgentCall::StartReplica { .. }
         | AgentCall::StartEngine { .. }
+        | AgentCall::SetRebuildLimit { .. }
         | AgentCall::CopySnapshot(_)
         | AgentCall::AddReplica { .. } => SHORT_DEADLINE,
     }
@@ -118,6 +119,12 @@ async fn send(
         AgentCall::SetAllowedHosts { volume, allowed_hosts } => {
             let message = pb::SetAllowedHostsRequest { volume, allowed_hosts };
             engine(ask!(EnginesClient.set_allowed_hosts, message))
+        }
+        AgentCall::SetRebuildLimit { bytes_per_second } => {
+            // The agent tells anew what it is.
+            let message = pb::SetRebuildLimitRequest { bytes_per_second };
+            let _: pb::SetRebuildLimitResponse = ask!(EnginesClient.set_rebuild_limit, message);
+            None
         }
         AgentCall::RecoverVolume(recovery) => {
             // What has come of it stands in the volume's status.

@@ -29,6 +29,7 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
             data_plane: info.data_plane,
             data_plane_instance: info.data_plane_instance,
             api_version: API_VERSION,
+            rebuild_limit: info.rebuild_limit,
         },
         Object::Synced(_) => return None,
     })

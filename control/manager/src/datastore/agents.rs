@@ -21,6 +21,8 @@ const LONGEST_RETRY: Duration = Duration::from_secs(60);
 /// Something that an agent has.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum AgentInstance {
+    /// The agent itself.
+    Agent,
     /// A disk, by name.
     Disk(String),
     /// A replica, by name.
@@ -37,6 +39,7 @@ impl AgentInstance {
     /// What a call changes.
     pub(crate) fn of(target: &CallTarget) -> Self {
         match target {
+            CallTarget::RebuildLimit => Self::Agent,
             CallTarget::Disk(name) => Self::Disk(name.clone()),
             CallTarget::Replica(name) | CallTarget::ReplicaSnapshot(name, _) | CallTarget::SnapshotCopy(name, _) => {
                 Self::Replica(name.clone())
@@ -52,6 +55,7 @@ impl AgentInstance {
 
     fn keys(&self, node: &str) -> BTreeSet<Key> {
         match self {
+            Self::Agent => related::of_agent_instance(node, None, None),
             Self::Disk(_) => BTreeSet::from([Key::new(Kind::Node, node)]),
             Self::Replica(name) => related::of_agent_instance(node, Some(name), None),
             Self::Engine(volume) => related::of_agent_instance(node, None, Some(volume)),
@@ -110,6 +114,8 @@ pub(crate) enum AgentChange {
         data_plane_instance: String,
         /// Version of the agent's interface.
         api_version: u32,
+        /// Bytes per second that its rebuilds keep to; 0 for any.
+        rebuild_limit: u64,
     },
 }
 
@@ -129,11 +135,12 @@ impl AgentChange {
             Self::Replica(name, replica) => put(&mut view.replicas, name, replica, keep_replica_time),
             Self::Engine(volume, engine) => put(&mut view.engines, volume, engine, keep_engine_time),
             Self::Disk(name, disk) => put(&mut view.disks, name, disk, |_, _| {}),
-            Self::Info { data_plane, data_plane_instance, api_version } => {
-                let old = (view.data_plane.clone(), view.data_plane_instance.clone(), view.api_version);
-                let new = (data_plane, data_plane_instance, api_version);
+            Self::Info { data_plane, data_plane_instance, api_version, rebuild_limit } => {
+                let old =
+                    (view.data_plane.clone(), view.data_plane_instance.clone(), view.api_version, view.rebuild_limit);
+                let new = (data_plane, data_plane_instance, api_version, rebuild_limit);
                 let differs = old != new;
-                (view.data_plane, view.data_plane_instance, view.api_version) = new;
+                (view.data_plane, view.data_plane_instance, view.api_version, view.rebuild_limit) = new;
                 differs
             }
         }

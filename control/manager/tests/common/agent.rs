@@ -465,6 +465,14 @@ impl Engines for FakeAgent {
         Err(Status::unimplemented("engines are not here"))
     }
 
+    async fn set_rebuild_limit(
+        &self,
+        request: Request<pb::SetRebuildLimitRequest>,
+    ) -> Result<Response<pb::SetRebuildLimitResponse>, Status> {
+        self.begin(format!("SetRebuildLimit {}", request.into_inner().bytes_per_second))?;
+        Ok(Response::new(pb::SetRebuildLimitResponse {}))
+    }
+
     /// All of it is right at once.
     async fn verify_volume(&self, request: Request<pb::VerifyVolumeRequest>) -> Result<Response<pb::Engine>, Status> {
         let pb::VerifyVolumeRequest { volume, id, .. } = request.into_inner();

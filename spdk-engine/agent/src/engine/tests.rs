@@ -206,7 +206,7 @@ async fn parts(
         shutdown: shutdown.clone(),
     };
     let engines = Engines::open(EngineStore::open(dir).unwrap(), context);
-    Services { disks, replicas, engines, hub, shutdown: shutdown.clone() }
+    Services { disks, replicas, engines, hub, rebuild_limit: watch::Sender::new(0), shutdown: shutdown.clone() }
 }
 
 fn record(in_sync: &[&str]) -> mirror_core::Config {

@@ -367,6 +367,15 @@ impl Client {
         self.call_as("addax_get_info", Value::Null, CALL_DEADLINE).await
     }
 
+    /// Limits what all rebuilds copy together, in bytes per second; 0 for no limit.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_set_rebuild_limit(&self, bytes_per_second: u64) -> Result<(), RpcError> {
+        let params = json!({"bytes_per_second": bytes_per_second});
+        self.call("addax_set_rebuild_limit", params, CALL_DEADLINE).await.map(drop)
+    }
+
     /// Makes a mirror.
     ///
     /// # Errors

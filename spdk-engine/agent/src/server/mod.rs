@@ -15,7 +15,7 @@ use std::pin::Pin;
 use addax_proto::engine_v1 as pb;
 use futures::Stream;
 use pb::event::Object;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
@@ -47,6 +47,8 @@ pub struct Services {
     pub engines: Engines,
     /// What is there.
     pub hub: Hub,
+    /// Bytes per second that the data plane's rebuilds are to keep to; 0 for any.
+    pub rebuild_limit: watch::Sender<u64>,
     /// Ends the watch streams.
     pub shutdown: CancellationToken,
 }
@@ -287,6 +289,14 @@ impl pb::engines_server::Engines for Services {
 
     async fn verify_volume(&self, request: Request<pb::VerifyVolumeRequest>) -> Answer<pb::Engine> {
         answer(self.engines.verify(request.into_inner()).await)
+    }
+
+    async fn set_rebuild_limit(
+        &self,
+        request: Request<pb::SetRebuildLimitRequest>,
+    ) -> Answer<pb::SetRebuildLimitResponse> {
+        self.rebuild_limit.send_replace(request.into_inner().bytes_per_second);
+        answer(Ok(pb::SetRebuildLimitResponse {}))
     }
 
     async fn recover_volume(&self, request: Request<pb::RecoverVolumeRequest>) -> Answer<pb::RecoverVolumeResponse> {

@@ -69,6 +69,8 @@ pub fn register(m: &mut Methods) {
     m.add("addax_mirror_expand", When::Runtime, |app, p| async move { expand::expand(&app, p).await });
     m.add("addax_mirror_scrub_begin", When::Runtime, |app, p| async move { scrub::begin(&app, p).await });
     m.add("addax_mirror_scrub_end", When::Runtime, |app, p| async move { scrub::end(&app, p).await });
+    m.add("addax_set_rebuild_limit", When::Runtime, |app, p| async move { set_rebuild_limit(&app, p) });
+    m.add("addax_get_rebuild_limit", When::Runtime, |app, _| async move { Ok(rebuild_limit(&app)) });
     m.add("addax_mirror_close", When::Runtime, |app, p| async move { close(&app, p).await });
     m.add("addax_mirror_delete", When::Runtime, |app, p| async move { delete(&app, p).await });
 }
@@ -498,6 +500,24 @@ async fn swap_answer(app: &App, params: Option<Value>) -> RpcResult {
     } else {
         Err(RpcError::new(-i64::from(libc::ENOENT), format!("swap {} is not waiting for an answer", request.swap)))
     }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SetRebuildLimit {
+    bytes_per_second: u64,
+}
+
+/// `addax_set_rebuild_limit`: what all rebuilds and scrubs of this process may copy together; 0 for no limit.
+fn set_rebuild_limit(app: &App, params: Option<Value>) -> RpcResult {
+    let request: SetRebuildLimit = decode(params, invalid_parameters)?;
+    app.options().rebuild_limit.set(request.bytes_per_second);
+    Ok(rebuild_limit(app))
+}
+
+/// `addax_get_rebuild_limit`: the limit that holds.
+fn rebuild_limit(app: &App) -> Value {
+    json!({ "bytes_per_second": app.options().rebuild_limit.bytes_per_s().unwrap_or(0) })
 }
 
 #[derive(Deserialize)]

@@ -1,6 +1,7 @@
 //! The node's limit on rebuilds, shared by its mirrors.
 //!
-//! *What it is.* One number of bytes per second for the process (`--rebuild-mib-per-s`) and a count of mirrors that rebuild.
+//! *What it is.* One number of bytes per second for the process, the lower one of `--rebuild-mib-per-s` and what its agent
+//! tells (`addax_set_rebuild_limit`), and a count of mirrors that rebuild.
 //! Each of these gets an equal part, told to its core, which holds to it (`mirror_core`'s pace). Mirrors are on several data
 //! cores: what they share is atomic.
 //!
@@ -22,8 +23,9 @@ use crate::reactor::Core;
 /// See the module.
 #[derive(Debug, Default)]
 pub struct RebuildLimit {
-    /// 0: none.
-    bytes_per_s: u64,
+    /// Bytes in a second by the command line, and by RPC; 0: any number.
+    given: u64,
+    told: AtomicU64,
     rebuilding: AtomicU64,
 }
 
@@ -31,21 +33,32 @@ impl RebuildLimit {
     /// So many MiB in a second; 0: any number.
     #[must_use]
     pub fn new(mib_per_s: u32) -> Self {
-        Self { bytes_per_s: u64::from(mib_per_s) << 20, rebuilding: AtomicU64::new(0) }
+        Self { given: u64::from(mib_per_s) << 20, ..Self::default() }
+    }
+
+    /// So many bytes in a second from the next window on, unless the command line allows less; 0: any number.
+    pub fn set(&self, bytes_per_s: u64) {
+        self.told.store(bytes_per_s, Ordering::Relaxed);
+    }
+
+    /// The limit that holds.
+    #[must_use]
+    pub fn bytes_per_s(&self) -> Option<u64> {
+        [self.given, self.told.load(Ordering::Relaxed)].into_iter().filter(|limit| *limit > 0).min()
     }
 
     /// How long somebody else on the node may take at least to copy that much, in nanoseconds.
     #[must_use]
     pub fn time_for(&self, bytes: u64) -> u64 {
         let sharing = self.rebuilding.load(Ordering::Relaxed).saturating_add(1);
-        let ns = u128::from(bytes) * u128::from(sharing) * 1_000_000_000 / u128::from(self.bytes_per_s.max(1));
-        if self.bytes_per_s == 0 { 0 } else { u64::try_from(ns).unwrap_or(u64::MAX) }
+        let Some(limit) = self.bytes_per_s() else { return 0 };
+        u64::try_from(u128::from(bytes) * u128::from(sharing) * 1_000_000_000 / u128::from(limit)).unwrap_or(u64::MAX)
     }
 
     /// The part of each mirror that rebuilds.
     fn part(&self) -> u64 {
         let sharing = self.rebuilding.load(Ordering::Relaxed).max(1);
-        if self.bytes_per_s == 0 { 0 } else { (self.bytes_per_s / sharing).max(1) }
+        self.bytes_per_s().map_or(0, |limit| (limit / sharing).max(1))
     }
 }
 
@@ -115,6 +128,10 @@ mod tests {
         assert_eq!((one.news(), two.news()), (Some(50 << 20), Some(50 << 20)));
         drop(two);
         assert_eq!(one.news(), Some(100 << 20));
+        limit.set(10 << 20);
+        assert_eq!(one.news(), Some(10 << 20));
+        limit.set(500 << 20);
+        assert_eq!(one.news(), Some(100 << 20), "the command line's limit holds");
         one.set_rebuilding(false);
         assert_eq!(limit.rebuilding.load(Ordering::Relaxed), 0);
         assert_eq!(limit.time_for(50 << 20), 500_000_000);
