@@ -4,8 +4,15 @@ SEEDS ?= 0..2000
 FLEET_SEEDS ?= 0..200
 SECONDS ?= 60
 DELTA_MIB ?= 10240
+CASES ?= 1000
+TARGET = $${CARGO_TARGET_DIR:-$(CURDIR)/target}
+# Tests are chosen by their names, out of the whole workspace: each other choice of packages has other features, and would build
+# all dependencies once more.
+TEST = $(CARGO) test --workspace
+E2E = $(addprefix --test ,$(basename $(notdir $(wildcard tests/tests/*.rs) $(patsubst %/main.rs,%,$(wildcard tests/tests/*/main.rs)))))
+BESIDE_E2E = --exclude e2e --exclude engine-fleet
 
-.PHONY: help setup build programs demo test lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions
+.PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions
 
 help: ## this list
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | sort | expand -t 14
@@ -19,26 +26,34 @@ build: ## the three programs, under target/release
 demo: build ## the main job end to end on this machine, cleaned up afterwards
 	target/release/addax demo
 
-programs: # the three programs as the tests build them: dependencies are shared with the tests' own build
-	$(CARGO) build -p addax -p addax-engine -p addax-perf
+programs: # all programs as the tests build them; naming a test makes it the tests' features
+	$(CARGO) build --workspace --bins --test schema
 
 test: setup programs ## everything the project can show about itself on one machine
-	ADDAX_ENGINE=$${CARGO_TARGET_DIR:-$(CURDIR)/target}/debug/addax-engine $(CARGO) test --workspace --exclude e2e --exclude engine-fleet
+	$(TEST) --lib
+	ADDAX_ENGINE=$(TARGET)/debug/addax-engine $(TEST) $(BESIDE_E2E) --bins --test '*'
+	$(TEST) --doc
 	$(CARGO) run --release -p engine-sim -- --seeds $(SEEDS)
 	$(MAKE) instructions
 	$(CARGO) test --release -p engine-fleet
-	$(CARGO) test -p e2e -- --test-threads=1
+	$(MAKE) e2e
+
+e2e: setup programs ## the tests on real processes alone (make e2e E2E="--test clone")
+	$(TEST) --no-fail-fast $(E2E) -- --test-threads=1
+
+properties: ## the plans in a model of a cluster, over CASES=1000 random histories for each property
+	PROPTEST_CASES=$(CASES) $(TEST) --lib world::
 
 instructions: ## instructions and calls per I/O against their record (ADDAX_RECORD=1 records anew)
 	$(CARGO) build --release -p engine-step
-	ADDAX_STEP=$${CARGO_TARGET_DIR:-$(CURDIR)/target}/release/step \
-		$(CARGO) test -p engine-step --test instructions -- --nocapture
+	ADDAX_STEP=$(TARGET)/release/step \
+		$(TEST) --test instructions -- --nocapture
 
 lint: ## formatting, clippy, licences and sources, generated files
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
 	$(CARGO) deny --log-level error check bans licenses sources
-	$(CARGO) test -p addax-api --test schema
+	$(TEST) --test schema
 
 fmt: ## format the sources
 	$(CARGO) fmt --all
@@ -47,10 +62,10 @@ docs: ## the API documentation, under target/doc
 	$(CARGO) doc --workspace --no-deps
 
 guest: setup programs ## the real-Linux-kernel tests alone
-	$(CARGO) test -p e2e --test 'guest*' -- --test-threads=1
+	$(TEST) --test 'guest*' -- --test-threads=1
 
 k8s: setup programs ## the suites on a real kube-apiserver alone
-	$(CARGO) test -p e2e --test 'k8s*' -- --test-threads=1
+	$(TEST) --test 'k8s*' -- --test-threads=1
 
 sim: ## the mirror's simulator over SEEDS (make sim SEEDS=0..20000)
 	$(CARGO) run --release -p engine-sim -- --seeds $(SEEDS)
@@ -77,18 +92,18 @@ bench: ## data-plane benchmark, against a stock SPDK when SPDK_DIR is set; repor
 	$${CARGO_TARGET_DIR:-target}/release/addax-perf bench \
 		--engine $${ADDAX_ENGINE_BIN:-$${CARGO_TARGET_DIR:-target}/release/addax-engine} $(BENCH)
 
-bench-pause: setup programs ## how long I/O pauses when a replica or an engine dies; report under target/bench
-	$(CARGO) run -p e2e --bin pauses
+bench-pause: setup programs build ## how long I/O pauses when a replica or an engine dies; report under target/bench
+	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/pauses
 
-bench-rebuild: build ## what a rebuild costs its hosts, and its speed without any; report under target/bench
-	ADDAX_BIN_DIR=$${CARGO_TARGET_DIR:-$(CURDIR)/target}/release $(CARGO) run -p e2e --bin rebuilds
+bench-rebuild: programs build ## what a rebuild costs its hosts, and its speed without any; report under target/bench
+	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/rebuilds
 
-bench-node-loss: build ## LOSS_VOLUMES=1000 lose a node: time until they are safe, writes to the API; report under target/bench
-	ADDAX_BIN_DIR=$${CARGO_TARGET_DIR:-$(CURDIR)/target}/release $(CARGO) run -p e2e --bin node_loss
+bench-node-loss: programs build ## LOSS_VOLUMES=1000 lose a node: time until they are safe, writes to the API; report under target/bench
+	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/node_loss
 
 delta: build ## what crosses the wire when a replica of a volume of DELTA_MIB=10240 was away
-	ADDAX_DELTA_MIB=$(DELTA_MIB) ADDAX_ENGINE_BIN=$${CARGO_TARGET_DIR:-$(CURDIR)/target}/release/addax-engine \
-		$(CARGO) test -p e2e --test delta_blocks -- --nocapture --test-threads=1
+	ADDAX_DELTA_MIB=$(DELTA_MIB) ADDAX_ENGINE_BIN=$(TARGET)/release/addax-engine \
+		$(TEST) --test delta_blocks -- --nocapture --test-threads=1
 
 soak: setup programs ## chaos on a cluster with SOAK_VOLUMES=10 under verify load for SOAK_MINUTES=30, by SOAK_SEED
-	$(CARGO) run -p e2e --bin soak
+	$(TARGET)/debug/soak
