@@ -78,7 +78,7 @@ impl Device {
             Self::Malloc => "malloc device",
             Self::Uring => "file by io_uring",
             Self::Raid1 => "raid1 over three malloc devices",
-            Self::Mirror => "mirror over three malloc devices",
+            Self::Mirror => "mirror over three malloc devices, with bits",
             Self::MirrorTcp => "mirror over three NVMe/TCP subsystems",
             Self::MirrorHot => "mirror over three null devices, with bits, hot",
             Self::MirrorCold => "mirror over three null devices of 1 TiB, with bits, cold",

@@ -115,7 +115,8 @@ pub const fn memory_mib(device: Device) -> u64 {
     let bytes = match device {
         Device::Null | Device::Uring => 0,
         Device::Malloc => DEVICE_BYTES,
-        Device::Raid1 | Device::Mirror | Device::MirrorTcp => 3 * DEVICE_BYTES,
+        Device::Raid1 | Device::MirrorTcp => 3 * DEVICE_BYTES,
+        Device::Mirror => 3 * (DEVICE_BYTES + META_BYTES),
         Device::MirrorHot | Device::MirrorCold => 3 * META_BYTES,
         Device::LvolThick | Device::LvolThin | Device::LvolCow => STORE_BYTES,
     };
@@ -139,7 +140,9 @@ pub fn build(device: Device, lba: u32, abilities: &Abilities, place: Place<'_>) 
         }
         Device::Mirror => {
             let names = bases(&mut calls, lba);
-            calls.push(mirror(&names, (true, false, DEVICE_BYTES), lba, abilities));
+            calls
+                .extend(names.iter().map(|name| call("bdev_malloc_create", geometry(&meta_of(name), META_BYTES, lba))));
+            calls.push(mirror(&names, (true, true, DEVICE_BYTES), lba, abilities));
         }
         Device::MirrorTcp => {
             let names: Vec<String> =
