@@ -46,6 +46,9 @@ spec:
                   type: string
                 maxItems: 128
                 type: array
+              checksums:
+                description: "Whether it keeps checksums: what the volume said when it was attached."
+                type: boolean
               desireState:
                 default: stopped
                 description: Whether it should run.
@@ -115,6 +118,9 @@ spec:
                 x-kubernetes-validations:
                 - message: volumeName cannot change
                   rule: self == oldSelf
+              writeThrough:
+                description: Whether every write is durable before it is acknowledged.
+                type: boolean
             required:
             - nodeID
             - size

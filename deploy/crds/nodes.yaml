@@ -21,6 +21,10 @@ spec:
     - jsonPath: .status.conditions[?(@.type=='Schedulable')].status
       name: Schedulable
       type: string
+    - jsonPath: .spec.zone
+      name: Zone
+      priority: 1
+      type: string
     - jsonPath: .status.agentAddress
       name: Agent
       type: string
@@ -153,6 +157,9 @@ spec:
                 description: The disks to use, by a name of your choice.
                 maxProperties: 128
                 type: object
+              evictionRequested:
+                description: Whether the copies on all its disks are to be moved to other nodes.
+                type: boolean
               tags:
                 description: Tags that volumes can ask for with `nodeSelector`.
                 items:
@@ -161,7 +168,14 @@ spec:
                   type: string
                 maxItems: 64
                 type: array
+              zone:
+                description: "What it may fail together with: a rack, a room, an availability zone. Nodes without one are all in the same."
+                maxLength: 63
+                type: string
             type: object
+            x-kubernetes-validations:
+            - message: "evictionRequested needs allowScheduling: false"
+              rule: "!has(self.evictionRequested) || !self.evictionRequested || !self.allowScheduling"
           status:
             description: What the node is.
             nullable: true

@@ -101,6 +101,24 @@ spec:
             self.metadata.name != 'node-lease-renew-seconds' || !has(self.spec.value) ||
             self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
             int(self.spec.value) >= 1 && int(self.spec.value) <= 300)
+        - message: offline-replica-rebuilding must be true or false, or empty for the default
+          rule: >-
+            self.metadata.name != 'offline-replica-rebuilding' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value in ['true', 'false']
+        - message: >-
+            rebuild-bandwidth-cluster-limit must be a whole number from 0 to 1000000, or
+            empty for the default
+          rule: >-
+            self.metadata.name != 'rebuild-bandwidth-cluster-limit' ||
+            !has(self.spec.value) || self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
+            int(self.spec.value) >= 0 && int(self.spec.value) <= 1000000)
+        - message: >-
+            rebuild-bandwidth-per-node-limit must be a whole number from 0 to 1000000, or
+            empty for the default
+          rule: >-
+            self.metadata.name != 'rebuild-bandwidth-per-node-limit' ||
+            !has(self.spec.value) || self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
+            int(self.spec.value) >= 0 && int(self.spec.value) <= 1000000)
         - message: >-
             recovery-generation must be a whole number from 0 to 1000000, or empty for the
             default
@@ -108,6 +126,23 @@ spec:
             self.metadata.name != 'recovery-generation' || !has(self.spec.value) ||
             self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
             int(self.spec.value) >= 0 && int(self.spec.value) <= 1000000)
+        - message: >-
+            replica-auto-balance must be one of disabled, least-effort, best-effort, or
+            empty for the default
+          rule: >-
+            self.metadata.name != 'replica-auto-balance' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value in ['disabled', 'least-effort', 'best-effort']
+        - message: >-
+            replica-auto-balance-disk-pressure-percentage must be a whole number from 1 to
+            100, or empty for the default
+          rule: >-
+            self.metadata.name != 'replica-auto-balance-disk-pressure-percentage' ||
+            !has(self.spec.value) || self.spec.value == '' ||
+            (self.spec.value.matches('^[0-9]{1,9}$') && int(self.spec.value) >= 1 && int(self.spec.value) <= 100)
+        - message: replica-disk-soft-anti-affinity must be true or false, or empty for the default
+          rule: >-
+            self.metadata.name != 'replica-disk-soft-anti-affinity' ||
+            !has(self.spec.value) || self.spec.value == '' || self.spec.value in ['true', 'false']
         - message: >-
             replica-replenishment-wait-interval must be a whole number from 0 to 86400, or
             empty for the default
@@ -119,6 +154,10 @@ spec:
           rule: >-
             self.metadata.name != 'replica-soft-anti-affinity' || !has(self.spec.value) ||
             self.spec.value == '' || self.spec.value in ['true', 'false']
+        - message: replica-zone-soft-anti-affinity must be true or false, or empty for the default
+          rule: >-
+            self.metadata.name != 'replica-zone-soft-anti-affinity' ||
+            !has(self.spec.value) || self.spec.value == '' || self.spec.value in ['true', 'false']
         - message: >-
             snapshot-max-count must be a whole number from 0 to 500, or empty for the
             default

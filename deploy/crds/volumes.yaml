@@ -54,6 +54,20 @@ spec:
                 maxItems: 64
                 type: array
                 x-kubernetes-list-type: set
+              checksums:
+                default: false
+                description: |-
+                  Whether a checksum of every 4 KiB is kept beside the data, so that what a disk has changed is never read and is repaired.
+                  A change holds from the next attachment on; `status.integrity.checksums` says what holds now.
+                type: boolean
+              dataLocality:
+                default: disabled
+                description: Whether a copy is kept on the node that serves the volume.
+                enum:
+                - disabled
+                - best-effort
+                - strict-local
+                type: string
               diskSelector:
                 description: Tags that a disk must all have to hold a copy.
                 items:
@@ -99,6 +113,12 @@ spec:
                 maximum: 20.0
                 minimum: 1.0
                 type: integer
+              offlineReplicaRebuilding:
+                description: >-
+                  Whether copies that it lacks are rebuilt while nobody has it attached; absent
+                  for what the setting of that name says.
+                nullable: true
+                type: boolean
               recovery:
                 description: >-
                   What an operator asks to be done to the record, once. The answer is in
@@ -153,9 +173,29 @@ spec:
                 x-kubernetes-validations:
                 - message: replica must name the copy that forceOpen or purge is about
                   rule: self.action == 'recover' || (has(self.replica) && self.replica != '')
+              replicaAutoBalance:
+                description: Whether copies of a whole, attached volume move to better places.
+                enum:
+                - disabled
+                - least-effort
+                - best-effort
+                nullable: true
+                type: string
+              replicaDiskSoftAntiAffinity:
+                description: >-
+                  Whether two copies may share a disk when there is no other place; absent for
+                  what the setting of that name says.
+                nullable: true
+                type: boolean
               replicaSoftAntiAffinity:
                 default: false
                 description: Whether two copies may share a node when there is no other place.
+                type: boolean
+              replicaZoneSoftAntiAffinity:
+                description: >-
+                  Whether two copies may share a zone when there is no other place; absent for
+                  what the setting of that name says.
+                nullable: true
                 type: boolean
               revert:
                 description: >-
@@ -244,12 +284,23 @@ spec:
                 required:
                 - id
                 type: object
+              writeThrough:
+                default: false
+                description: |-
+                  Whether every write is durable on all copies before it is acknowledged, also on disks with volatile caches. Hosts then go
+                  on after all copies have lost power. It cannot change.
+                type: boolean
+                x-kubernetes-validations:
+                - message: "writeThrough cannot change: hosts rely on it for what they have written"
+                  rule: self == oldSelf
             required:
             - size
             type: object
             x-kubernetes-validations:
             - message: minInSync must not be above numberOfReplicas
               rule: self.minInSync <= self.numberOfReplicas
+            - message: "dataLocality strict-local needs numberOfReplicas: 1"
+              rule: self.dataLocality != 'strict-local' || self.numberOfReplicas == 1
             - message: "source cannot change: it is what the volume began as"
               rule: >-
                 has(self.source) == has(oldSelf.source) && (!has(self.source) ||

@@ -24,6 +24,7 @@ pub mod kinds;
 pub mod name;
 pub mod node;
 pub mod nqn;
+pub mod placement;
 pub mod recovery;
 pub mod recurring_job;
 pub mod replica;

@@ -42,8 +42,12 @@ pub const DISK_DUPLICATE: &str = "DuplicateDisk";
         type_ = "string",
         json_path = ".status.conditions[?(@.type=='Schedulable')].status"
     ),
+    printcolumn(name = "Zone", type_ = "string", json_path = ".spec.zone", priority = 1),
     printcolumn(name = "Agent", type_ = "string", json_path = ".status.agentAddress"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+)]
+#[x_kube(
+    validation = Rule::new("!has(self.evictionRequested) || !self.evictionRequested || !self.allowScheduling").message("evictionRequested needs allowScheduling: false")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct NodeSpec {
@@ -56,6 +60,15 @@ pub struct NodeSpec {
     #[serde(default = "default_true")]
     pub allow_scheduling: bool,
 
+    /// Whether the copies on all its disks are to be moved to other nodes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub eviction_requested: bool,
+
+    /// What it may fail together with: a rack, a room, an availability zone. Nodes without one are all in the same.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub zone: String,
+
     /// Tags that volumes can ask for with `nodeSelector`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
@@ -64,7 +77,13 @@ pub struct NodeSpec {
 
 impl Default for NodeSpec {
     fn default() -> Self {
-        Self { disks: BTreeMap::new(), allow_scheduling: true, tags: Vec::new() }
+        Self {
+            disks: BTreeMap::new(),
+            allow_scheduling: true,
+            eviction_requested: false,
+            zone: String::new(),
+            tags: Vec::new(),
+        }
     }
 }
 

@@ -10,6 +10,8 @@ use kube::{CustomResource, KubeSchema};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::placement::AutoBalance;
+
 /// A value that holds for the whole cluster.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
@@ -64,6 +66,8 @@ pub struct SettingStatus {
 pub enum SettingType {
     /// `true` or `false`.
     Bool,
+    /// One of these words.
+    Word(&'static [&'static str]),
     /// A whole number from `min` to `max`.
     Integer {
         /// The least value.
@@ -114,6 +118,16 @@ pub const NODE_LEASE_RENEW_SECONDS: &str = "node-lease-renew-seconds";
 pub const REBUILD_BANDWIDTH_CLUSTER_LIMIT: &str = "rebuild-bandwidth-cluster-limit";
 /// How many MiB per second one node's rebuilds may copy.
 pub const REBUILD_BANDWIDTH_PER_NODE_LIMIT: &str = "rebuild-bandwidth-per-node-limit";
+/// Whether detached volumes are rebuilt.
+pub const OFFLINE_REPLICA_REBUILDING: &str = "offline-replica-rebuilding";
+/// Whether copies move to better places.
+pub const REPLICA_AUTO_BALANCE: &str = "replica-auto-balance";
+/// When a disk counts as nearly full.
+pub const REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE: &str = "replica-auto-balance-disk-pressure-percentage";
+/// Whether copies of a volume may share a disk by default.
+pub const REPLICA_DISK_SOFT_ANTI_AFFINITY: &str = "replica-disk-soft-anti-affinity";
+/// Whether copies of a volume may share a zone by default.
+pub const REPLICA_ZONE_SOFT_ANTI_AFFINITY: &str = "replica-zone-soft-anti-affinity";
 
 /// Every setting that exists, by name.
 pub const SETTINGS: &[SettingInfo] = &[
@@ -142,6 +156,12 @@ pub const SETTINGS: &[SettingInfo] = &[
         doc: "Seconds between two signs of life of a node; at most a third of `node-lease-duration-seconds` holds.",
     },
     SettingInfo {
+        name: OFFLINE_REPLICA_REBUILDING,
+        type_: SettingType::Bool,
+        default: "false",
+        doc: "Whether a detached volume that lacks copies is attached, without hosts, until it has them again.",
+    },
+    SettingInfo {
         name: REBUILD_BANDWIDTH_CLUSTER_LIMIT,
         type_: SettingType::Integer { min: 0, max: 1_000_000 },
         default: "0",
@@ -161,6 +181,24 @@ pub const SETTINGS: &[SettingInfo] = &[
               record was compared with all its copies.",
     },
     SettingInfo {
+        name: REPLICA_AUTO_BALANCE,
+        type_: SettingType::Word(AutoBalance::WORDS),
+        default: "disabled",
+        doc: "Whether copies that share a node, zone or disk move apart (least-effort), and off full disks (best-effort).",
+    },
+    SettingInfo {
+        name: REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE,
+        type_: SettingType::Integer { min: 1, max: 100 },
+        default: "90",
+        doc: "Percentage of a disk in use above which `replica-auto-balance: best-effort` moves copies off it.",
+    },
+    SettingInfo {
+        name: REPLICA_DISK_SOFT_ANTI_AFFINITY,
+        type_: SettingType::Bool,
+        default: "true",
+        doc: "Whether copies of a volume that may share a node may also share a disk when there is no other place.",
+    },
+    SettingInfo {
         name: REPLICA_REPLENISHMENT_WAIT_INTERVAL,
         type_: SettingType::Integer { min: 0, max: 86400 },
         default: "600",
@@ -171,6 +209,12 @@ pub const SETTINGS: &[SettingInfo] = &[
         type_: SettingType::Bool,
         default: "false",
         doc: "Whether copies of any volume may share a node when there is no other place.",
+    },
+    SettingInfo {
+        name: REPLICA_ZONE_SOFT_ANTI_AFFINITY,
+        type_: SettingType::Bool,
+        default: "true",
+        doc: "Whether copies of a volume may share a zone when there is no other place.",
     },
     SettingInfo {
         name: SNAPSHOT_MAX_COUNT,
@@ -215,25 +259,15 @@ pub enum SettingError {
         /// The names that exist.
         known: String,
     },
-    /// Not true or false.
-    #[error("{name}: '{value}' must be true or false")]
-    NotBool {
+    /// A value that the setting cannot have.
+    #[error("{name}: '{value}' must be {allowed}")]
+    NotAllowed {
         /// The setting.
         name: &'static str,
         /// The value given.
         value: String,
-    },
-    /// Not a whole number in the range.
-    #[error("{name}: '{value}' must be a whole number from {min} to {max}")]
-    NotInRange {
-        /// The setting.
-        name: &'static str,
-        /// The value given.
-        value: String,
-        /// The least value.
-        min: i64,
-        /// The greatest value.
-        max: i64,
+        /// What is allowed, in words.
+        allowed: String,
     },
 }
 
@@ -242,6 +276,7 @@ impl SettingType {
     pub fn allowed(&self) -> String {
         match self {
             Self::Bool => "true or false".to_owned(),
+            Self::Word(words) => format!("one of {}", words.join(", ")),
             Self::Integer { min, max } => format!("a whole number from {min} to {max}"),
         }
     }
@@ -250,6 +285,7 @@ impl SettingType {
     fn rule(&self) -> String {
         match self {
             Self::Bool => "self.spec.value in ['true', 'false']".to_owned(),
+            Self::Word(words) => format!("self.spec.value in ['{}']", words.join("', '")),
             Self::Integer { min, max } => format!(
                 "(self.spec.value.matches('^[0-9]{{1,9}}$') && int(self.spec.value) >= {min} && int(self.spec.value) <= {max})"
             ),
@@ -305,17 +341,15 @@ impl SettingInfo {
     /// # Errors
     /// Says the setting, the value and what is allowed.
     pub fn validate(&self, value: &str) -> Result<(), SettingError> {
-        match self.type_ {
-            _ if value.is_empty() => Ok(()),
-            SettingType::Bool => value
-                .parse::<bool>()
-                .map(drop)
-                .map_err(|_| SettingError::NotBool { name: self.name, value: value.to_owned() }),
-            SettingType::Integer { min, max } => match value.parse::<i64>() {
-                Ok(number) if (min..=max).contains(&number) => Ok(()),
-                _ => Err(SettingError::NotInRange { name: self.name, value: value.to_owned(), min, max }),
-            },
+        let is_allowed = match self.type_ {
+            SettingType::Bool => value.parse::<bool>().is_ok(),
+            SettingType::Word(words) => words.contains(&value),
+            SettingType::Integer { min, max } => value.parse().is_ok_and(|number| (min..=max).contains(&number)),
+        };
+        if is_allowed || value.is_empty() {
+            return Ok(());
         }
+        Err(SettingError::NotAllowed { name: self.name, value: value.to_owned(), allowed: self.type_.allowed() })
     }
 }
 
@@ -349,16 +383,26 @@ pub struct Settings {
     pub node_lease_duration_seconds: i64,
     /// See [`NODE_LEASE_RENEW_SECONDS`].
     pub node_lease_renew_seconds: i64,
+    /// See [`OFFLINE_REPLICA_REBUILDING`].
+    pub offline_replica_rebuilding: bool,
     /// See [`REBUILD_BANDWIDTH_CLUSTER_LIMIT`].
     pub rebuild_bandwidth_cluster_limit: u32,
     /// See [`REBUILD_BANDWIDTH_PER_NODE_LIMIT`].
     pub rebuild_bandwidth_per_node_limit: u32,
     /// See [`RECOVERY_GENERATION`].
     pub recovery_generation: u32,
+    /// See [`REPLICA_AUTO_BALANCE`].
+    pub replica_auto_balance: AutoBalance,
+    /// See [`REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE`].
+    pub replica_auto_balance_disk_pressure_percentage: i64,
+    /// See [`REPLICA_DISK_SOFT_ANTI_AFFINITY`].
+    pub replica_disk_soft_anti_affinity: bool,
     /// See [`REPLICA_REPLENISHMENT_WAIT_INTERVAL`]; in seconds.
     pub replica_replenishment_wait_seconds: i64,
     /// See [`REPLICA_SOFT_ANTI_AFFINITY`].
     pub replica_soft_anti_affinity: bool,
+    /// See [`REPLICA_ZONE_SOFT_ANTI_AFFINITY`].
+    pub replica_zone_soft_anti_affinity: bool,
     /// See [`SNAPSHOT_MAX_COUNT`].
     pub snapshot_max_count: u32,
     /// See [`STORAGE_MINIMAL_AVAILABLE_PERCENTAGE`].
@@ -394,11 +438,16 @@ impl Settings {
             default_replica_count: count(DEFAULT_REPLICA_COUNT),
             node_lease_duration_seconds: number(NODE_LEASE_DURATION_SECONDS),
             node_lease_renew_seconds: number(NODE_LEASE_RENEW_SECONDS),
+            offline_replica_rebuilding: text(OFFLINE_REPLICA_REBUILDING) == "true",
             rebuild_bandwidth_cluster_limit: count(REBUILD_BANDWIDTH_CLUSTER_LIMIT),
             rebuild_bandwidth_per_node_limit: count(REBUILD_BANDWIDTH_PER_NODE_LIMIT),
             recovery_generation: count(RECOVERY_GENERATION),
+            replica_auto_balance: AutoBalance::of(text(REPLICA_AUTO_BALANCE)).unwrap_or_default(),
+            replica_auto_balance_disk_pressure_percentage: number(REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE),
+            replica_disk_soft_anti_affinity: text(REPLICA_DISK_SOFT_ANTI_AFFINITY) == "true",
             replica_replenishment_wait_seconds: number(REPLICA_REPLENISHMENT_WAIT_INTERVAL),
             replica_soft_anti_affinity: text(REPLICA_SOFT_ANTI_AFFINITY) == "true",
+            replica_zone_soft_anti_affinity: text(REPLICA_ZONE_SOFT_ANTI_AFFINITY) == "true",
             snapshot_max_count: count(SNAPSHOT_MAX_COUNT),
             storage_minimal_available_percentage: number(STORAGE_MINIMAL_AVAILABLE_PERCENTAGE),
             storage_over_provisioning_percentage: number(STORAGE_OVER_PROVISIONING_PERCENTAGE),

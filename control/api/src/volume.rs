@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
+use crate::placement::{AutoBalance, DataLocality};
 use crate::recovery::{DiscardedReplica, RecoveryAccount, RecoveryRequest};
 use crate::recurring_job::JobRuns;
 use crate::revert::{RevertRequest, RevertStatus};
@@ -33,6 +34,8 @@ pub const CONDITION_EXPANDED: &str = "Expanded";
 /// Condition: whether every copy holds what was written, as far as was looked. Absent until something was found or
 /// verified.
 pub const CONDITION_INTACT: &str = "Intact";
+/// Condition: whether a copy in sync is on the node that serves the volume; absent unless that is wanted.
+pub const CONDITION_LOCAL: &str = "Local";
 /// Condition: why a deletion waits.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 /// Condition: the record is in doubt, so nothing is opened; it says what to do. Absent otherwise.
@@ -64,6 +67,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
 )]
 #[x_kube(
     validation = Rule::new("self.minInSync <= self.numberOfReplicas").message("minInSync must not be above numberOfReplicas"),
+    validation = Rule::new("self.dataLocality != 'strict-local' || self.numberOfReplicas == 1").message("dataLocality strict-local needs numberOfReplicas: 1"),
     validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change: it is what the volume began as")
 )]
 #[serde(rename_all = "camelCase")]
@@ -119,6 +123,26 @@ pub struct VolumeSpec {
     #[serde(default)]
     pub replica_soft_anti_affinity: bool,
 
+    /// Whether two copies may share a zone when there is no other place; absent for what the setting of that name says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica_zone_soft_anti_affinity: Option<bool>,
+
+    /// Whether two copies may share a disk when there is no other place; absent for what the setting of that name says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica_disk_soft_anti_affinity: Option<bool>,
+
+    /// Whether a copy is kept on the node that serves the volume.
+    #[serde(default)]
+    pub data_locality: DataLocality,
+
+    /// Whether copies move to better places; absent for what the setting of that name says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica_auto_balance: Option<AutoBalance>,
+
+    /// Whether copies that it lacks are rebuilt while nobody has it attached; absent for what the setting of that name says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offline_replica_rebuilding: Option<bool>,
+
     /// Tags that a node must all have to hold a copy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
@@ -166,6 +190,11 @@ impl VolumeSpec {
             checksums: false,
             write_through: false,
             replica_soft_anti_affinity: false,
+            replica_zone_soft_anti_affinity: None,
+            replica_disk_soft_anti_affinity: None,
+            data_locality: DataLocality::default(),
+            replica_auto_balance: None,
+            offline_replica_rebuilding: None,
             node_selector: Vec::new(),
             disk_selector: Vec::new(),
             snapshot_max_count: 0,

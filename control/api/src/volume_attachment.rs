@@ -93,6 +93,11 @@ pub enum TicketType {
 }
 
 impl TicketType {
+    /// Whether somebody wants to use the volume, and not the system to work on it.
+    pub fn is_for_hosts(self) -> bool {
+        matches!(self, Self::Api | Self::CsiAttacher)
+    }
+
     /// The priority of such tickets; higher wins.
     pub fn priority(self) -> u32 {
         match self {

@@ -202,7 +202,7 @@ async fn run(cli: Cli) -> Result<()> {
             verbs::disk::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
         }
         Command::Node { verb } => {
-            verbs::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
+            verbs::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
         }
         Command::Hugepages { verb } => verbs::hugepages::run(verb, cli.output),
         Command::Demo(args) => demo::run(args).await,

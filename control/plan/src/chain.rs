@@ -95,6 +95,16 @@ fn has(status: &SnapshotStatus, replica: &str) -> bool {
     status.replicas.get(replica).is_some_and(|holder| holder.seen)
 }
 
+/// Whether the replica has a snapshot, or may just have taken one, that no other copy in sync is known to have.
+pub(crate) fn is_last_holder(observed: &Observed, volume: &str, config: &VolumeConfig, replica: &str) -> bool {
+    let wanted = observed.snapshots.of_volume(volume).filter(|snapshot| !snapshot.is_deleting());
+    wanted.filter_map(|snapshot| snapshot.status.as_ref()).any(|status| {
+        let is_latest = status.attempt.as_ref().is_some_and(|attempt| attempt.uuid == config.snapshots.last);
+        let elsewhere = config.in_sync.iter().any(|other| other != replica && has(status, other));
+        is_latest || (status.replicas.contains_key(replica) && !elsewhere)
+    })
+}
+
 /// The copies in sync that lack a snapshot, each with how far it is with that.
 pub(crate) fn lacking(observed: &Observed, volume: &Volume, status: &SnapshotStatus) -> Vec<String> {
     let config = volume.status.as_ref().and_then(|status| status.config.as_ref());

@@ -16,13 +16,15 @@
 
 pub mod action;
 pub mod attachment;
+mod balance;
 mod chain;
 pub mod engine;
-pub mod evict;
+mod evict;
 pub mod hash;
 pub mod instance_manager;
 pub mod node;
 pub mod observed;
+mod offline;
 pub mod ownership;
 mod rebuilds;
 pub mod recurring;

@@ -47,6 +47,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     condition::set(&mut status.conditions, CONDITION_READY, ready, reason, message, now);
     let (reason, message) = match (ready, new.spec.allow_scheduling) {
         (false, _) => ("NotReady", "the node is not ready"),
+        (true, false) if new.spec.eviction_requested => ("Evicting", "its copies are to be moved to other nodes"),
         (true, false) => ("Disabled", "scheduling is disabled for the node"),
         (true, true) => ("Schedulable", ""),
     };

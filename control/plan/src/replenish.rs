@@ -4,27 +4,36 @@
 //! most of its data is good; only when none has come back within the wait is a new one made. All that a volume lacks are
 //! rebuilt together, so that one read feeds them, but a limited number at a time per receiving node. A failed replica is removed only when the volume is
 //! complete without it, and of copies in sync only those beyond the wanted number. A copy on a disk that is to be emptied
-//! (see [`evict`]) is treated as if the volume lacked it already, but is removed last.
+//! (see [`evict`]) is treated as if the volume lacked it already, but is removed last. A complete volume may have one copy more
+//! on its way to a better place (see [`balance`]).
+//!
+//! *Invariant.* A surplus copy that is the last one with a snapshot stays until another one has got that.
 //!
 //! *Copies that were set aside* by an operator (`status.discarded`) are none of this: not used, not waited for, not removed.
 //!
 //! *When things fail.* A rebuild that fails is tried again after a growing wait, a few times; then the replica counts as
 //! lost and is replaced.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use addax_api::node::CONDITION_READY;
+use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_REDUNDANT, VolumeConfig};
-use addax_api::{DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress, ReplicaSpec, ResourceExt, name};
+use addax_api::{
+    ConditionStatus, DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress, ReplicaSpec, ResourceExt,
+    condition, name,
+};
 use jiff::Timestamp;
 
 use crate::action::{Action, CallTarget, Object};
 use crate::evict::{self, is_evicting};
 use crate::hash;
 use crate::observed::Tabled;
-use crate::scheduler::{Request, Scheduler};
+use crate::scheduler::{Flaws, Place, Request, Scheduler};
 use crate::source::Begin;
 use crate::volume::{Pass, address_of, serving, state_of};
-use crate::{rebuilds, write};
+use crate::{balance, chain, rebuilds, source, write};
 
 /// How often a rebuild of one replica may fail before another replica is made.
 const RETRIES_MAX: u32 = 5;
@@ -43,14 +52,15 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let wanted = pass.new.spec.number_of_replicas as usize;
     if evict::staying(pass, config).len() >= wanted {
         pass.scheduled(Ok(()));
-        return clean_up(pass, config, wanted);
+        clean_up(pass, config, wanted);
+        return balance::step(pass, config);
     }
     drop_unused(pass, config);
     let in_use: Vec<&Replica> = pass.replicas.values().filter(|replica| is_in_use(pass, config, replica)).collect();
     if in_use.len() >= wanted {
         return pass.scheduled(Ok(()));
     }
-    let used = in_use.iter().map(|replica| replica.spec.node_id.clone()).collect();
+    let used = in_use.into_iter().map(Place::of).collect();
     // Nothing is waited for when only a disk is to be emptied: no copy is missing.
     let degraded = config.in_sync.len() < wanted;
     if let Some(due) = wait_for_return(pass).filter(|_| degraded) {
@@ -91,38 +101,38 @@ fn wait_for_return(pass: &Pass<'_>) -> Option<Timestamp> {
             && !pass.is_discarded(name)
             && !replica.is_deleting()
             && replica.spec.rebuild_retry_count < RETRIES_MAX
-            && pass.observed.nodes.get(&replica.spec.node_id).is_some()
+            && given_up_at(pass, &replica.spec.node_id).is_none_or(|due| due > pass.now)
     });
     let due = write::after(pass.since(CONDITION_REDUNDANT), pass.settings.replica_replenishment_wait_seconds);
     (hope && due > pass.now).then_some(due)
+}
+
+/// From when a node that is down is not waited for any more; `None` while it is ready.
+pub(crate) fn given_up_at(pass: &Pass<'_>, node: &str) -> Option<Timestamp> {
+    let Some(node) = pass.observed.nodes.get(node) else { return Some(pass.now) };
+    let ready = condition::get(&node.status.as_ref()?.conditions, CONDITION_READY)?;
+    let due = write::after(ready.last_transition_time.0, pass.settings.replica_replenishment_wait_seconds);
+    (ready.status != ConditionStatus::True).then_some(due)
+}
+
+/// What one more copy needs, beside those in these places.
+pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
+    let spec = &pass.old.spec;
+    // As large as the others, or as the volume is: what more is wanted all copies get together.
+    let others = pass.replicas.values().filter(|copy| !copy.is_deleting()).map(|copy| copy.spec.size).min();
+    let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
+    let (local, only_local) = (balance::local_node(pass), spec.data_locality == DataLocality::StrictLocal);
+    Request { size, beside, local, only_local, ..Request::new(pass.name, spec, &pass.settings) }
 }
 
 /// Makes so many replicas, all or none.
 ///
 /// # Errors
 /// Why there is no place, in one sentence.
-pub(crate) fn create(pass: &mut Pass<'_>, count: usize, mut used_nodes: BTreeSet<String>) -> Result<(), String> {
-    let spec = &pass.new.spec;
-    // As large as the others, or as the volume is: what more is wanted all copies get together.
-    let others = pass.replicas.values().filter(|copy| !copy.is_deleting()).map(|copy| copy.spec.size).min();
-    let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
+pub(crate) fn create(pass: &mut Pass<'_>, count: usize, beside: Vec<Place>) -> Result<(), String> {
     let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
-    let mut places = Vec::new();
-    for _ in 0..count {
-        let request = Request {
-            volume: pass.name,
-            size,
-            node_selector: &spec.node_selector,
-            disk_selector: &spec.disk_selector,
-            soft_anti_affinity: spec.replica_soft_anti_affinity || pass.settings.replica_soft_anti_affinity,
-            used_nodes: used_nodes.clone(),
-            only: None,
-        };
-        let place = scheduler.place(&request).map_err(|no_place| no_place.to_string())?;
-        used_nodes.insert(place.node.clone());
-        places.push(Begin::empty(place));
-    }
-    make(pass, places);
+    let places = scheduler.place_all(request(pass, beside), count).map_err(|no_place| no_place.to_string())?;
+    make(pass, places.into_iter().map(Begin::empty).collect());
     Ok(())
 }
 
@@ -169,13 +179,15 @@ pub(crate) fn choose_rebuild(
     let joining: BTreeSet<&String> =
         addresses.keys().chain(&config.rebuilding).filter(|name| !config.is_in_sync(name)).collect();
     let has = evict::staying(pass, config).len() + joining.len();
-    let mut lacking = (pass.new.spec.number_of_replicas as usize).saturating_sub(has);
+    let incoming = balance::incoming(pass, config);
+    let wanted = pass.new.spec.number_of_replicas as usize + usize::from(incoming.is_some());
+    let mut lacking = wanted.saturating_sub(has);
     if lacking == 0 {
         return;
     }
     let mut candidates: Vec<(u32, bool, String)> = Vec::new();
     let mut due: Vec<Timestamp> = Vec::new();
-    for (name, replica) in &pass.replicas {
+    for (name, replica) in pass.replicas.iter().filter(|(name, _)| incoming.as_ref().is_none_or(|only| only == *name)) {
         match readiness(pass, config, addresses, name, replica) {
             Readiness::Ready => {
                 let fresh = replica.spec.failed_at.is_none();
@@ -207,6 +219,15 @@ pub(crate) fn choose_rebuild(
     pass.actions.extend(due.into_iter().min().map(Action::RequeueAt));
 }
 
+/// Whether a replica that is not in sync is worth a rebuild, now or after a wait.
+pub(crate) fn may_join(pass: &Pass<'_>, replica: &Replica) -> bool {
+    !replica.is_deleting()
+        && !pass.is_discarded(&replica.name_any())
+        && !is_evicting(pass.observed, replica)
+        && pass.is_node_up(&replica.spec.node_id)
+        && replica.spec.rebuild_retry_count < RETRIES_MAX
+}
+
 enum Readiness {
     Ready,
     At(Timestamp),
@@ -221,23 +242,18 @@ fn readiness(
     name: &str,
     replica: &Replica,
 ) -> Readiness {
-    let node = replica.spec.node_id.as_str();
     let held = pass.engine.and_then(|engine| {
         let listed = engine.spec.replica_addresses.contains_key(name);
         let known = engine.status.as_ref().is_some_and(|status| status.replica_modes.contains_key(name));
         (listed || known).then_some(())
     });
-    let usable = !replica.is_deleting()
-        && !pass.is_discarded(name)
-        && !is_evicting(pass.observed, replica)
+    let usable = may_join(pass, replica)
         && !config.names(name)
         && !addresses.contains_key(name)
         && held.is_none()
         && state_of(replica) == InstanceState::Running
         // A copy that is smaller than the record joins nothing: it is made larger first (rule 10).
         && replica.status.as_ref().is_some_and(|status| status.size >= config.size)
-        && pass.is_node_up(node)
-        && replica.spec.rebuild_retry_count < RETRIES_MAX
         && address_of(pass, name).is_some();
     if !usable {
         return Readiness::No;
@@ -265,10 +281,12 @@ fn not_before(pass: &Pass<'_>, name: &str, replica: &Replica) -> Option<Timestam
 
 /// Removes what a complete volume does not need: failed and unused replicas, then surplus copies one by one.
 fn clean_up(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: usize) {
+    let incoming = balance::incoming(pass, config);
     let unneeded: Vec<String> = pass
         .replicas
         .iter()
         .filter(|(name, replica)| !config.names(name) && !replica.is_deleting() && !pass.is_discarded(name))
+        .filter(|(name, _)| incoming.as_ref() != Some(*name))
         .map(|(name, _)| name.clone())
         .collect();
     unneeded.iter().for_each(|name| pass.delete_replica(name));
@@ -276,17 +294,17 @@ fn clean_up(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: usize) {
     if leaving || !config.rebuilding.is_empty() || config.in_sync.len() <= wanted {
         return;
     }
-    // Those on disks to be emptied first, then the copies of one node, then the last by name; the one beside the engine
-    // stays longest.
-    let engine_node = pass.engine.map(|engine| engine.spec.node_id.clone()).unwrap_or_default();
-    let node_of = |name: &str| pass.replicas.get(name).map_or("", |replica| replica.spec.node_id.as_str());
-    let surplus = config.in_sync.iter().max_by_key(|name| {
-        let node = node_of(name);
-        let shared = config.in_sync.iter().filter(|other| node_of(other) == node).count() > 1;
-        let leaves = pass.replicas.get(*name).is_some_and(|replica| is_evicting(pass.observed, replica));
-        (leaves, shared, node != engine_node, (*name).clone())
+    // Those on disks to be emptied first, then the one without which the others stand best; the one beside the engine stays
+    // longest.
+    let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
+    let copies: Vec<&Replica> = config.in_sync.iter().filter_map(|name| pass.replicas.get(name)).collect();
+    let surplus = copies.iter().min_by_key(|copy| {
+        let rest = Flaws::of(pass.observed, &balance::without(pass, &copies, copy));
+        let is_linked = source::is_linked(pass.observed, copy);
+        (!is_evicting(pass.observed, copy), rest, is_linked, copy.spec.node_id == engine_node, Reverse(copy.name_any()))
     });
-    if let Some(name) = surplus.cloned() {
+    let Some(name) = surplus.map(|copy| copy.name_any()) else { return };
+    if !chain::is_last_holder(pass.observed, pass.name, config, &name) {
         pass.delete_replica(&name);
     }
 }

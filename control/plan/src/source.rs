@@ -106,8 +106,15 @@ pub fn places(
         Ok(_) => return unready("OtherSnapshot", "the copies that are there began as another snapshot".to_owned()),
         Err(why) => return Err(why),
     };
+    let beside = observed.replicas.of_volume(volume).map(Place::of).collect();
+    let mut request = Request { beside, ..Request::new(volume, spec, settings) };
+    let mut scheduler = Scheduler::new(observed, settings, now);
     if spec.source.as_ref().is_some_and(|source| source.full) {
-        return anywhere(observed, settings, volume, spec, wanted, &status.uuid, now);
+        let whole = |place| Begin { copy_of: status.uuid.clone(), ..Begin::empty(place) };
+        return match scheduler.place_all(request, wanted) {
+            Ok(places) => Ok(places.into_iter().map(whole).collect()),
+            Err(no_place) => unready("NoPlace", no_place.to_string()),
+        };
     }
     let taken = |holder: &str| {
         present.iter().any(|copy| copy.spec.sources.first().is_some_and(|source| source.replica == holder))
@@ -115,22 +122,10 @@ pub fn places(
     let usable = |holder: &&Replica| !holder.is_deleting() && holder.spec.sources.len() < SOURCES_MAX;
     let holders = status.replicas.keys().filter(|holder| !taken(holder)).filter_map(|name| observed.replicas.get(name));
     let mut holders: Vec<&Replica> = holders.filter(usable).collect();
-    let mut used_nodes: BTreeSet<String> =
-        observed.replicas.of_volume(volume).map(|copy| copy.spec.node_id.clone()).collect();
-    let mut scheduler = Scheduler::new(observed, settings, now);
     let (mut begin, mut refusal) = (Vec::new(), None);
     while begin.len() < wanted && !holders.is_empty() {
-        let only: Vec<Place> = holders.iter().map(|holder| place_of(holder)).collect();
-        let request = Request {
-            volume,
-            size: spec.size,
-            node_selector: &spec.node_selector,
-            disk_selector: &spec.disk_selector,
-            soft_anti_affinity: spec.replica_soft_anti_affinity || settings.replica_soft_anti_affinity,
-            used_nodes: used_nodes.clone(),
-            only: Some(&only),
-        };
-        let place = match scheduler.place(&request) {
+        let only: Vec<Place> = holders.iter().map(|holder| Place::of(holder)).collect();
+        let place = match scheduler.place(&Request { only: Some(&only), ..request.clone() }) {
             Ok(place) => place,
             Err(no_place) => {
                 refusal = Some(no_place.to_string());
@@ -139,7 +134,7 @@ pub fn places(
         };
         let Some(index) = only.iter().position(|other| *other == place) else { break };
         let holder = holders.swap_remove(index);
-        used_nodes.insert(place.node.clone());
+        request.beside.push(place.clone());
         let sources = sources(observed, holder, &status.uuid);
         begin.push(Begin { place, sources, copy_of: String::new() });
     }
@@ -156,44 +151,6 @@ pub fn places(
         return unready("NoPlace", message);
     }
     Ok(begin)
-}
-
-/// Places on whatever disks, for copies that get all of the snapshot: as many as are wanted, or none.
-fn anywhere(
-    observed: &Observed,
-    settings: &Settings,
-    volume: &str,
-    spec: &VolumeSpec,
-    wanted: usize,
-    snapshot: &str,
-    now: Timestamp,
-) -> Result<Vec<Begin>, Unready> {
-    let mut used_nodes: BTreeSet<String> =
-        observed.replicas.of_volume(volume).map(|copy| copy.spec.node_id.clone()).collect();
-    let mut scheduler = Scheduler::new(observed, settings, now);
-    let mut begin = Vec::new();
-    while begin.len() < wanted {
-        let request = Request {
-            volume,
-            size: spec.size,
-            node_selector: &spec.node_selector,
-            disk_selector: &spec.disk_selector,
-            soft_anti_affinity: spec.replica_soft_anti_affinity || settings.replica_soft_anti_affinity,
-            used_nodes: used_nodes.clone(),
-            only: None,
-        };
-        let place = match scheduler.place(&request) {
-            Ok(place) => place,
-            Err(no_place) => return unready("NoPlace", no_place.to_string()),
-        };
-        used_nodes.insert(place.node.clone());
-        begin.push(Begin { place, sources: Vec::new(), copy_of: snapshot.to_owned() });
-    }
-    Ok(begin)
-}
-
-fn place_of(replica: &Replica) -> Place {
-    Place { node: replica.spec.node_id.clone(), disk: replica.spec.disk_id.clone() }
 }
 
 /// UUID of the snapshot that a copy begins as.
@@ -227,6 +184,13 @@ pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
     let gets = |copy: &Replica| is_of(copy) && !is_made(copy) && !copy.is_deleting();
     let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || gets(copy);
     observed.replicas.notable().filter(rests).map(|copy| copy.spec.volume_name.clone()).collect()
+}
+
+/// Whether the copy shares data on its disk with one of another volume: moved, it would take that room once more.
+pub(crate) fn is_linked(observed: &Observed, copy: &Replica) -> bool {
+    let name = copy.name_any();
+    let rests = |other| base(observed, other).is_some_and(|base| base.replica == name);
+    base(observed, copy).is_some() || observed.replicas.notable().any(rests)
 }
 
 /// Why a replica cannot go yet: others rest on its snapshots.

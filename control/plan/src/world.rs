@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use addax_api::node::DiskSpec;
+use addax_api::placement::DataLocality;
 use addax_api::replica::ReplicaSource;
 use addax_api::volume::{Robustness, VolumeState};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
@@ -26,6 +27,7 @@ use crate::related;
 
 mod clones;
 mod expansion;
+mod placement;
 mod recovery;
 mod snapshots;
 
@@ -667,7 +669,7 @@ fn a_disk_is_emptied_while_the_volume_is_attached_and_while_it_is_not() {
         let status = world.status("v");
         assert_eq!(status.config.unwrap().in_sync.len(), 3);
         assert_eq!(status.state, if attached { VolumeState::Attached } else { VolumeState::Detached });
-        assert!(!world.truth.attachments.get("v").unwrap().spec.tickets.contains_key(crate::evict::TICKET));
+        assert!(!world.truth.attachments.get("v").unwrap().spec.tickets.contains_key(crate::offline::TICKET));
     }
 }
 
@@ -699,6 +701,10 @@ enum Happening {
     DeleteEngine,
     Replicas(u32),
     Evict(usize, bool),
+    Zone(usize, u8),
+    Locality(bool),
+    Balance(bool),
+    Offline(bool),
     Snapshot,
     DeleteSnapshot(usize),
     Size(i64),
@@ -716,6 +722,10 @@ fn happening() -> impl Strategy<Value = Happening> {
         1 => Just(Happening::DeleteEngine),
         1 => (1..4_u32).prop_map(Happening::Replicas),
         2 => (0..NODES.len(), any::<bool>()).prop_map(|(node, evict)| Happening::Evict(node, evict)),
+        2 => (0..NODES.len(), 0..3_u8).prop_map(|(node, zone)| Happening::Zone(node, zone)),
+        1 => any::<bool>().prop_map(Happening::Locality),
+        1 => any::<bool>().prop_map(Happening::Balance),
+        1 => any::<bool>().prop_map(Happening::Offline),
         2 => Just(Happening::Snapshot),
         1 => (0..4_usize).prop_map(Happening::DeleteSnapshot),
         2 => (1..120_i64).prop_map(Happening::Size),
@@ -737,6 +747,12 @@ fn happen(world: &mut World, happening: &Happening) {
         Happening::DeleteEngine => world.delete(Kind::Engine, "v-e"),
         Happening::Replicas(count) => world.resize_set("v", *count),
         Happening::Evict(node, evict) => world.evict(NODES[*node], *evict),
+        Happening::Zone(node, zone) => world.edit_node(NODES[*node], |spec| spec.zone = zone.to_string()),
+        Happening::Locality(on) => world.edit_volume("v", |spec| {
+            spec.data_locality = if *on { DataLocality::BestEffort } else { DataLocality::Disabled };
+        }),
+        Happening::Balance(on) => world.choose("replica-auto-balance", if *on { "best-effort" } else { "disabled" }),
+        Happening::Offline(on) => world.choose("offline-replica-rebuilding", &on.to_string()),
         Happening::Snapshot => world.want_snapshot(),
         Happening::DeleteSnapshot(index) => {
             let name = world.truth.snapshots.names().nth(*index).map(str::to_owned);

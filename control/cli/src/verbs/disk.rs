@@ -219,7 +219,7 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
             patch(client, &disk, json!({ "allowScheduling": false, "evictionRequested": true })).await?;
             if !no_wait {
                 let bar = progress(quiet, format!("{}/{}: its replicas are being moved", disk.node, disk.name));
-                wait_empty(client, &disk, Duration::from_secs(timeout)).await?;
+                wait_empty(client, &disk.node, Some(&disk.name), Duration::from_secs(timeout)).await?;
                 bar.finish_and_clear();
             }
             print_one(client, &disk, format).await
@@ -474,15 +474,17 @@ async fn wait_ready(
     waited.await.map_err(late)?
 }
 
-async fn wait_empty(client: &Client, disk: &DiskName, limit: Duration) -> Result<()> {
-    let nodes = api::<Node>(client);
-    let waited = wait_until(&nodes, &disk.node, limit, "empty", |node| {
-        disk_of(node?, &disk.name)?.status.scheduled_replicas.is_empty().then_some(())
+/// Waits until no copy is on that disk of the node, or on any.
+pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, limit: Duration) -> Result<()> {
+    let (nodes, mut left) = (api::<Node>(client), Vec::new());
+    let waited = wait_until(&nodes, node, limit, "empty", |node| {
+        let disks = disks_of(node?).into_iter().filter(|found| disk.is_none_or(|disk| found.name == disk));
+        left = disks.flat_map(|found| found.status.scheduled_replicas.into_keys()).collect();
+        left.is_empty().then_some(())
     });
     let Err(error) = waited.await else { return Ok(()) };
-    let left = find(client, disk).await?.status.scheduled_replicas;
     let mut why = Vec::new();
-    for replica in left.keys() {
+    for replica in &left {
         why.push(format!("{replica}: {}", why_not_moved(client, replica).await));
     }
     bail!("{error:#}; left are {}", why.join("; "))

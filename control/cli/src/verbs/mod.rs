@@ -1,6 +1,7 @@
 //! Verbs on objects: `addax volume …`, `addax disk …`, `addax node …`, `addax snapshot …`,
 //! `addax recurring-job …`, `addax setting …`, `addax hugepages …`.
 
+mod choices;
 mod clone;
 pub mod disk;
 pub mod events;
@@ -17,8 +18,10 @@ pub mod volume;
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
+use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
+use serde_json::{Map, Value, json};
 
 /// An error of the API in one sentence, without the client's wrapping.
 pub fn api_error(error: kube::Error) -> anyhow::Error {
@@ -69,4 +72,27 @@ where
     K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
 {
     Api::namespaced(client.clone(), addax_api::NAMESPACE)
+}
+
+/// The fields of a struct that have a value.
+fn given(flags: &impl serde::Serialize) -> Result<Map<String, Value>> {
+    let mut fields: Map<String, Value> = serde_json::from_value(serde_json::to_value(flags)?)?;
+    fields.retain(|_, value| !value.is_null());
+    Ok(fields)
+}
+
+/// Tags with commas between, as a list.
+fn tags(text: &str) -> Result<Value, std::convert::Infallible> {
+    Ok(text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).collect())
+}
+
+/// Changes these fields of an object's spec.
+async fn patch_spec<K>(client: &Client, name: &str, fields: Map<String, Value>) -> Result<K>
+where
+    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
+    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
+{
+    ensure!(!fields.is_empty(), "{name}: nothing to change was given; --help lists what can be");
+    let patch = Patch::Merge(json!({ "spec": fields }));
+    api::<K>(client).patch(name, &PatchParams::default(), &patch).await.map_err(api_error)
 }

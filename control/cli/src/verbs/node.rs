@@ -1,12 +1,17 @@
-//! `addax node ls|show`.
+//! `addax node ls|show|set|evict`.
+
+use std::time::Duration;
 
 use addax_api::Node;
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use kube::{Client, ResourceExt, api::ListParams};
+use serde_json::{Value, json};
 
-use super::{api, api_error};
+use super::{api, api_error, disk, given, patch_spec, progress, tags};
 use crate::output::{self, Format};
+
+const HEADER: [&str; 8] = ["name", "ready", "schedulable", "agent", "storage", "free", "scheduled", "zone"];
 
 #[derive(Debug, Subcommand)]
 pub enum NodeVerb {
@@ -19,24 +24,63 @@ pub enum NodeVerb {
         /// Name of the node.
         name: String,
     },
+    /// Change a node's zone and tags, and whether it takes new copies.
+    #[command(after_help = "Example: addax node set node-1 --zone rack-a --tags ssd,fast")]
+    Set {
+        /// Name of the node.
+        name: String,
+        /// What it may fail together with; '' for none.
+        #[arg(long)]
+        zone: Option<String>,
+        /// All its tags, with commas between; '' for none.
+        #[arg(long, value_parser = tags)]
+        tags: Option<Value>,
+        /// Whether it takes new copies; true also ends an eviction.
+        #[arg(long, value_name = "BOOL")]
+        allow_scheduling: Option<bool>,
+    },
+    /// Move all copies off a node. No volume has fewer meanwhile; those that it serves stay until they are moved.
+    #[command(after_help = "Example: addax node evict node-1\n\n\
+                            Exit code 0: no copy is left. 1: some are, and the message says why; the eviction goes on.")]
+    Evict {
+        /// Name of the node.
+        name: String,
+        /// Do not wait until it is empty.
+        #[arg(long)]
+        no_wait: bool,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
+        timeout: u64,
+    },
 }
 
-pub async fn run(client: &Client, verb: NodeVerb, format: Format) -> Result<()> {
+pub async fn run(client: &Client, verb: NodeVerb, format: Format, quiet: bool) -> Result<()> {
     let nodes = api::<Node>(client);
     match verb {
         NodeVerb::Ls => {
             let list = nodes.list(&ListParams::default()).await.map_err(api_error)?;
-            output::print(
-                format,
-                &["name", "ready", "schedulable", "agent", "storage", "free", "scheduled"],
-                &list.items,
-                row,
-            )
+            output::print(format, &HEADER, &list.items, row)
         }
         NodeVerb::Show { name } => {
             let node = nodes.get_opt(&name).await.map_err(api_error)?;
             let node = node.with_context(|| format!("node {name:?} does not exist"))?;
             show(&node, format)
+        }
+        NodeVerb::Set { name, zone, tags, allow_scheduling } => {
+            let evicts = (allow_scheduling == Some(true)).then_some(false);
+            let fields =
+                json!({ "zone": zone, "tags": tags, "allowScheduling": allow_scheduling, "evictionRequested": evicts });
+            output::print(format, &HEADER, &[patch_spec(client, &name, given(&fields)?).await?], row)
+        }
+        NodeVerb::Evict { name, no_wait, timeout } => {
+            let fields = json!({ "allowScheduling": false, "evictionRequested": true });
+            patch_spec::<Node>(client, &name, given(&fields)?).await?;
+            if !no_wait {
+                let bar = progress(quiet, format!("{name}: its replicas are being moved"));
+                disk::wait_empty(client, &name, None, Duration::from_secs(timeout)).await?;
+                bar.finish_and_clear();
+            }
+            output::print(format, &HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
     }
 }
@@ -57,6 +101,7 @@ fn row(node: &Node) -> Vec<String> {
         sum(|d| d.storage_maximum),
         sum(|d| d.storage_available),
         sum(|d| d.storage_scheduled),
+        node.spec.zone.clone(),
     ]
 }
 
@@ -64,12 +109,7 @@ fn show(node: &Node, format: Format) -> Result<()> {
     if format != Format::Table {
         return output::print(format, &[], std::slice::from_ref(node), |_| Vec::new());
     }
-    output::print(
-        format,
-        &["name", "ready", "schedulable", "agent", "storage", "free", "scheduled"],
-        std::slice::from_ref(node),
-        row,
-    )?;
+    output::print(format, &HEADER, std::slice::from_ref(node), row)?;
     let disks: Vec<_> = node.spec.disks.iter().collect();
     let status = node.status.clone().unwrap_or_default();
     println!();
@@ -83,8 +123,8 @@ fn show(node: &Node, format: Format) -> Result<()> {
                 (*name).clone(),
                 disk.type_.as_str().to_owned(),
                 disk.place(),
-                super::disk::reason(&seen, addax_api::node::CONDITION_READY),
-                super::disk::reason(&seen, addax_api::node::CONDITION_SCHEDULABLE),
+                disk::reason(&seen, addax_api::node::CONDITION_READY),
+                disk::reason(&seen, addax_api::node::CONDITION_SCHEDULABLE),
                 output::bytes(seen.storage_maximum),
                 output::bytes(seen.storage_available),
                 output::bytes(seen.storage_scheduled),

@@ -4,7 +4,6 @@
 //! never disagree about the rules. Between the answer and the placement the room may be taken; then the volume waits for
 //! room like any that was declared without asking.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use addax_api::setting::Settings;
@@ -76,7 +75,8 @@ fn table<T: Tabled>(objects: Vec<T>) -> Table<T> {
 fn check(observed: &Observed, settings: &Settings, volume: &str, spec: &VolumeSpec, now: Timestamp) -> Result<()> {
     let copies = spec.number_of_replicas;
     let nodes = observed.nodes.len();
-    if copies as usize > nodes && !spec.replica_soft_anti_affinity {
+    let mut request = Request::new(volume, spec, settings);
+    if copies as usize > nodes && !request.may_share.node {
         bail!("--replicas {copies}: at most one for each of the {nodes} nodes is allowed");
     }
     if spec.source.is_some() {
@@ -85,19 +85,9 @@ fn check(observed: &Observed, settings: &Settings, volume: &str, spec: &VolumeSp
         return places.map(drop).map_err(|why| anyhow!("{volume}: nothing was declared: {}", why.message));
     }
     let mut scheduler = Scheduler::new(observed, settings, now);
-    let mut used_nodes = BTreeSet::new();
     for copy in 1..=copies {
-        let request = Request {
-            volume,
-            size: spec.size,
-            node_selector: &spec.node_selector,
-            disk_selector: &spec.disk_selector,
-            soft_anti_affinity: spec.replica_soft_anti_affinity,
-            used_nodes: used_nodes.clone(),
-            only: None,
-        };
         match scheduler.place(&request) {
-            Ok(place) => drop(used_nodes.insert(place.node)),
+            Ok(place) => request.beside.push(place),
             Err(why) => bail!("{volume}: copy {copy} of {copies} has no room, so nothing was declared: {why}"),
         }
     }

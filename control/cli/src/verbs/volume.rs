@@ -1,11 +1,14 @@
-//! `addax volume create|ls|show|attach|detach|expand|verify|rm`: writes objects, and waits for what they cause. What is
+//! `addax volume create|set|ls|show|attach|detach|expand|verify|rm`: writes objects, and waits for what they cause. What is
 //! done to a record by hand is in `recovery`, larger sizes are in `expand`, comparing copies is in `verify`, volumes
 //! that begin as snapshots in `clone`.
 
 use std::time::Duration;
 
+use addax_api::placement::DataLocality;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
-use addax_api::volume::{CONDITION_DELETION_BLOCKED, CONDITION_RECOVERY_HOLD, Robustness, VolumeSource, VolumeState};
+use addax_api::volume::{
+    CONDITION_DELETION_BLOCKED, CONDITION_LOCAL, CONDITION_RECOVERY_HOLD, Robustness, VolumeSource, VolumeState,
+};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
 use anyhow::{Context, Result, bail};
@@ -14,6 +17,7 @@ use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 
+use super::choices::Choices;
 use super::recovery::{self, Ask};
 use super::{api, api_error, clone, events, expand, progress, room, setting, verify, wait_until};
 use crate::output::{self, Format};
@@ -53,9 +57,8 @@ pub enum VolumeVerb {
         /// Fewest copies that must have a write before it is acknowledged.
         #[arg(long, default_value_t = 1, allow_hyphen_values = true, value_parser = copies())]
         min_in_sync: u32,
-        /// Keep checksums beside the data: what a disk has changed is never read, and is repaired.
-        #[arg(long)]
-        checksums: bool,
+        #[command(flatten)]
+        choices: Choices,
         /// Acknowledge a write only when it is durable on all copies. It cannot be changed later.
         #[arg(long)]
         write_through: bool,
@@ -86,6 +89,17 @@ pub enum VolumeVerb {
         /// Seconds to wait for the snapshot, and for the new volume.
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604800))]
         timeout: u64,
+    },
+    /// Change what a volume wants. Copies are made, moved or removed afterwards, while it is attached.
+    #[command(after_help = "Example: addax volume set data --replicas 2 --data-locality best-effort")]
+    Set {
+        /// Name of the volume.
+        name: String,
+        /// Number of copies, 1 to 20.
+        #[arg(long, allow_hyphen_values = true, value_parser = copies())]
+        replicas: Option<u32>,
+        #[command(flatten)]
+        choices: Choices,
     },
     /// List volumes.
     #[command(after_help = "Example: addax volume ls -o yaml")]
@@ -272,7 +286,7 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             full,
             replicas,
             min_in_sync,
-            checksums,
+            choices,
             write_through,
             no_wait,
             timeout,
@@ -288,10 +302,10 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
                 source,
                 number_of_replicas: replicas,
                 min_in_sync,
-                checksums,
                 write_through,
                 ..VolumeSpec::with_size(size)
             };
+            let spec = choices.on(&spec)?;
             if min_in_sync > replicas {
                 bail!("--min-in-sync {min_in_sync}: at most --replicas, which is {replicas}, is allowed");
             }
@@ -312,6 +326,10 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             let bar = progress(quiet, format!("{name}: being made from {source}"));
             clone::run(client, &source, &name, (replicas, full), limit).await?;
             bar.finish_and_clear();
+            print_one(client, &name, format).await
+        }
+        VolumeVerb::Set { name, replicas, choices } => {
+            choices.set(client, &name, replicas).await?;
             print_one(client, &name, format).await
         }
         VolumeVerb::Ls => {
@@ -429,7 +447,7 @@ pub async fn attach(
         bail!("volume {volume} is being removed");
     }
     let at = found.spec.node_id.as_str();
-    if !at.is_empty() && at != node {
+    if !at.is_empty() && at != node && !is_only_rebuilt(client, volume).await? {
         bail!("volume {volume} is attached to {at}: move it, or detach it first, or attach it there");
     }
     let ticket = Ticket {
@@ -439,6 +457,13 @@ pub async fn attach(
     };
     put_ticket(&api(client), volume, &ticket).await?;
     wait_served(&volumes, volume, node, limit).await
+}
+
+/// Whether the volume is attached for nothing but a rebuild, which gives way to anybody.
+async fn is_only_rebuilt(client: &Client, volume: &str) -> Result<bool> {
+    let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
+    let tickets = found.map(|found| found.spec.tickets).unwrap_or_default();
+    Ok(!tickets.is_empty() && tickets.values().all(|ticket| ticket.type_ == TicketType::OfflineRebuild))
 }
 
 async fn require_node(client: &Client, node: &str) -> Result<()> {
@@ -459,7 +484,10 @@ async fn wait_served(
     let waited = wait_until(volumes, volume, limit, "attached", |found| {
         let status = found?.status.as_ref()?;
         let hold = addax_api::condition::get(&status.conditions, CONDITION_RECOVERY_HOLD);
-        held = hold.map(|hold| hold.message.clone());
+        let is_strict = found?.spec.data_locality == DataLocality::StrictLocal;
+        let local =
+            condition::get(&status.conditions, CONDITION_LOCAL).filter(|local| is_strict && !local.message.is_empty());
+        held = hold.or(local).map(|hold| hold.message.clone());
         let there = status.state == VolumeState::Attached && status.current_node_id == node;
         let endpoint = status.endpoint.clone().filter(|_| there)?;
         Some(endpoint)
@@ -539,7 +567,8 @@ pub async fn remove(client: &Client, volume: &str, limit: Duration) -> Result<()
     let found = volumes.get_opt(volume).await.map_err(api_error)?;
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
     let state = found.status.as_ref().map(|s| s.state).unwrap_or_default();
-    if !found.spec.node_id.is_empty() || matches!(state, VolumeState::Attached | VolumeState::Attaching) {
+    let is_attached = !found.spec.node_id.is_empty() || matches!(state, VolumeState::Attached | VolumeState::Attaching);
+    if is_attached && !is_only_rebuilt(client, volume).await? {
         bail!("volume {volume} is attached to {}: detach it first", found.spec.node_id);
     }
     volumes.delete(volume, &DeleteParams::default()).await.map_err(api_error)?;

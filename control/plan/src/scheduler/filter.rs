@@ -4,6 +4,7 @@ use addax_api::condition;
 use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus};
 use addax_api::{Node, Replica};
 
+use super::flaws::zone;
 use super::{Candidate, Refusal, Request, Scheduler, whole_clusters};
 use crate::observed::Tabled;
 
@@ -24,8 +25,16 @@ pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str,
     if !missing.is_empty() {
         return Err(Refusal::NodeTagsMissing(missing));
     }
-    if request.used_nodes.contains(name) && !request.soft_anti_affinity {
+    if request.only_local && request.local.is_some_and(|local| local != name) {
+        return Err(Refusal::NodeNotLocal);
+    }
+    if !request.may_share.node && request.beside.iter().any(|place| place.node == name) {
         return Err(Refusal::NodeHoldsCopy);
+    }
+    if !request.may_share.zone
+        && request.beside.iter().any(|place| zone(scheduler.observed, &place.node) == node.spec.zone)
+    {
+        return Err(Refusal::ZoneHoldsCopy(node.spec.zone.clone()));
     }
     if node.spec.disks.is_empty() {
         return Err(Refusal::NoDisk);
@@ -56,6 +65,9 @@ pub(super) fn disk<'a>(
     let missing = missing_tags(request.disk_selector, &spec.tags);
     if !missing.is_empty() {
         return Err(Refusal::DiskTagsMissing(missing));
+    }
+    if !request.may_share.disk && request.beside.iter().any(|place| place.node == node && place.disk == name) {
+        return Err(Refusal::DiskHoldsCopy);
     }
     let candidate = candidate(scheduler, node, name, spec, status);
     capacity(scheduler, whole_clusters(request.size, status.cluster_size), &candidate)?;
@@ -110,7 +122,7 @@ fn capacity(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Resul
     Ok(())
 }
 
-fn percent(of: i64, percent: i64) -> i64 {
+pub(super) fn percent(of: i64, percent: i64) -> i64 {
     i64::try_from(i128::from(of) * i128::from(percent) / 100).unwrap_or(i64::MAX)
 }
 

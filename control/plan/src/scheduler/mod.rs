@@ -1,8 +1,8 @@
 //! Placement: on which node and disk a copy goes, and why not on the others.
 //!
 //! *Flow.* Every disk of every node is a candidate. `filter` refuses candidates, each refusal with its reason;
-//! `rank` chooses among the rest: a node without a copy of the volume before one with, then the emptier node, then
-//! the emptier disk, and among equals a hash of the volume's name, so that volumes spread.
+//! `rank` chooses among the rest: the place with the fewest [`Flaws`] beside the volume's other copies, then the emptier node,
+//! then the emptier disk, and among equals a hash of the volume's name, so that volumes spread.
 //!
 //! *Invariants.* A copy is placed only where, after it, the disk keeps its share of free space and is not promised
 //! beyond the limit; the same holds for what it takes more when it grows. What is placed in one pass counts for the next
@@ -11,17 +11,18 @@
 //! *When things fail.* The answer to "no place" is [`NoPlace`]: one typed reason per disk, and one sentence of them all.
 
 mod filter;
+mod flaws;
 mod rank;
 mod refusal;
 
-use std::collections::BTreeSet;
-
-use addax_api::Replica;
+use addax_api::placement::AutoBalance;
 use addax_api::setting::Settings;
+use addax_api::{Replica, VolumeSpec};
 use jiff::Timestamp;
 
 use crate::observed::{Observed, Tabled};
 
+pub use flaws::Flaws;
 pub(crate) use refusal::bytes;
 pub use refusal::{NoPlace, NoRoom, Refusal, Refused};
 
@@ -36,15 +37,53 @@ pub struct Request<'a> {
     pub node_selector: &'a [String],
     /// Tags that the disk must have.
     pub disk_selector: &'a [String],
-    /// Whether a node that holds a copy already will do when there is no other.
-    pub soft_anti_affinity: bool,
-    /// The nodes that hold a copy already.
-    pub used_nodes: BTreeSet<String>,
+    /// What copies may share when there is no other place.
+    pub may_share: Sharing,
+    /// Where the volume's other copies are.
+    pub beside: Vec<Place>,
+    /// The node that should have a copy.
+    pub local: Option<&'a str>,
+    /// Whether no other node will do.
+    pub only_local: bool,
+    /// Percentage of a disk in use above which it is avoided; `None` when that does not count.
+    pub pressure: Option<i64>,
     /// The disks that come into question; `None` for all.
     pub only: Option<&'a [Place]>,
 }
 
-impl Request<'_> {
+/// What copies of one volume may have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sharing {
+    /// A node.
+    pub node: bool,
+    /// A zone.
+    pub zone: bool,
+    /// A disk.
+    pub disk: bool,
+}
+
+impl<'a> Request<'a> {
+    /// The first copy of a volume that is attached nowhere.
+    pub fn new(volume: &'a str, spec: &'a VolumeSpec, settings: &Settings) -> Self {
+        let relieves = spec.replica_auto_balance.unwrap_or(settings.replica_auto_balance) == AutoBalance::BestEffort;
+        Self {
+            volume,
+            size: spec.size,
+            node_selector: &spec.node_selector,
+            disk_selector: &spec.disk_selector,
+            may_share: Sharing {
+                node: spec.replica_soft_anti_affinity || settings.replica_soft_anti_affinity,
+                zone: spec.replica_zone_soft_anti_affinity.unwrap_or(settings.replica_zone_soft_anti_affinity),
+                disk: spec.replica_disk_soft_anti_affinity.unwrap_or(settings.replica_disk_soft_anti_affinity),
+            },
+            beside: Vec::new(),
+            local: None,
+            only_local: false,
+            pressure: relieves.then_some(settings.replica_auto_balance_disk_pressure_percentage),
+            only: None,
+        }
+    }
+
     fn is_about(&self, is_meant: impl Fn(&Place) -> bool) -> bool {
         self.only.is_none_or(|only| only.iter().any(is_meant))
     }
@@ -57,6 +96,13 @@ pub struct Place {
     pub node: String,
     /// The disk's name on the node.
     pub disk: String,
+}
+
+impl Place {
+    /// Where a copy is.
+    pub fn of(copy: &Replica) -> Self {
+        Self { node: copy.spec.node_id.clone(), disk: copy.spec.disk_id.clone() }
+    }
 }
 
 /// A disk that is asked for room. Sizes are in bytes.
@@ -119,6 +165,19 @@ impl<'a> Scheduler<'a> {
         Ok(place)
     }
 
+    /// Finds places for so many copies of one volume, each beside those before it.
+    ///
+    /// # Errors
+    /// Why each disk was refused, for the first copy that has no place.
+    pub fn place_all(&mut self, mut request: Request<'_>, count: usize) -> Result<Vec<Place>, NoPlace> {
+        let present = request.beside.len();
+        for _ in 0..count {
+            let place = self.place(&request)?;
+            request.beside.push(place);
+        }
+        Ok(request.beside.split_off(present))
+    }
+
     /// Finds out whether a copy that is placed has room to grow where it is, and counts what it takes more.
     ///
     /// # Errors
@@ -141,7 +200,8 @@ impl<'a> Scheduler<'a> {
     fn scheduled(&self, node: &str, disk: &str) -> i64 {
         let status = self.observed.nodes.get(node).and_then(|node| node.status.as_ref()?.disk_status.get(disk));
         let cluster = status.map_or(0, |status| status.cluster_size);
-        let present = scheduled_replicas(self.observed, node, disk, cluster).map(|(_, size)| size);
+        let present = self.observed.replicas.on_node(node).filter(|copy| copy.spec.disk_id == disk);
+        let present = present.map(|copy| whole_clusters(copy.spec.size, cluster));
         let placed =
             self.placed.iter().filter(|(place, _)| place.node == node && place.disk == disk).map(|(_, size)| *size);
         present.chain(placed).fold(0_i64, i64::saturating_add)

@@ -1,17 +1,18 @@
 //! Which of the disks that can take a copy gets it.
 
-use super::{Candidate, Place, Request, Scheduler};
+use super::{Candidate, Flaws, Place, Request, Scheduler};
 use crate::hash::hash;
 
 /// The best place, or none if there is no candidate.
 pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[Candidate<'_>]) -> Option<Place> {
+    let place = |disk: &Candidate<'_>| Place { node: disk.node.to_owned(), disk: disk.disk.to_owned() };
     let best = fit.iter().min_by_key(|disk| {
-        let shared = request.used_nodes.contains(disk.node);
+        let flaws = Flaws::with(scheduler.observed, request, &place(disk));
         let node = utilisation(request.size, &of_node(scheduler, disk.node));
         let own = utilisation(request.size, &[(disk.scheduled, disk.maximum)]);
-        (shared, node, own, hash(&[request.volume, disk.node, disk.disk]))
+        (flaws, node, own, hash(&[request.volume, disk.node, disk.disk]))
     })?;
-    Some(Place { node: best.node.to_owned(), disk: best.disk.to_owned() })
+    Some(place(best))
 }
 
 /// The scheduled and the whole size of every disk of a node.

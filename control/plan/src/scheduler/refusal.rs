@@ -16,6 +16,12 @@ pub enum Refusal {
     NodeTagsMissing(Vec<String>),
     /// The node holds a copy of the volume already.
     NodeHoldsCopy,
+    /// Another node of its zone does.
+    ZoneHoldsCopy(String),
+    /// The disk does.
+    DiskHoldsCopy,
+    /// The copy must be on the node that serves the volume.
+    NodeNotLocal,
     /// The node has no disk.
     NoDisk,
     /// Somebody has switched scheduling off for the disk.
@@ -47,7 +53,12 @@ impl fmt::Display for Refusal {
             Refusal::NodeNotReady => write!(f, "not ready"),
             Refusal::NodeSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::NodeTagsMissing(tags) => write!(f, "lacking the tags {}", tags.join(", ")),
-            Refusal::NodeHoldsCopy => write!(f, "already holding a copy"),
+            Refusal::NodeHoldsCopy | Refusal::DiskHoldsCopy => write!(f, "already holding a copy"),
+            Refusal::ZoneHoldsCopy(zone) if zone.is_empty() => {
+                write!(f, "without a zone, like a node that holds a copy")
+            }
+            Refusal::ZoneHoldsCopy(zone) => write!(f, "in zone {zone}, which holds a copy"),
+            Refusal::NodeNotLocal => write!(f, "not serving the volume"),
             Refusal::NoDisk => write!(f, "without a disk"),
             Refusal::DiskSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::DiskNotReady(why) => write!(f, "unusable ({why})"),

@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use super::refusal::bytes;
 use super::*;
 use crate::build::{at, node, observed, replica, setting};
@@ -11,10 +13,17 @@ fn request(size: i64) -> Request<'static> {
         size,
         node_selector: &[],
         disk_selector: &[],
-        soft_anti_affinity: false,
-        used_nodes: BTreeSet::new(),
+        may_share: Sharing { node: false, zone: true, disk: true },
+        beside: Vec::new(),
+        local: None,
+        only_local: false,
+        pressure: None,
         only: None,
     }
+}
+
+fn on(node: &str) -> Place {
+    Place { node: node.to_owned(), disk: "d".to_owned() }
 }
 
 fn place(observed: &Observed, request: &Request<'_>) -> Result<Place, NoPlace> {
@@ -54,9 +63,9 @@ fn within_a_node_the_emptier_disk_is_taken() {
 fn hard_anti_affinity_refuses_and_soft_prefers_other_nodes() {
     let one = observed().with(node("n1").disk("d", 100 * GIB));
     let mut request = request(GIB);
-    request.used_nodes.insert("n1".to_owned());
+    request.beside.push(on("n1"));
     assert_eq!(reasons(place(&one, &request)), [Refusal::NodeHoldsCopy]);
-    request.soft_anti_affinity = true;
+    request.may_share.node = true;
     assert_eq!(place(&one, &request).unwrap().node, "n1");
     let two = one.with(node("n2").disk("d", 10 * GIB));
     assert_eq!(place(&two, &request).unwrap().node, "n2");
@@ -143,7 +152,7 @@ fn the_sentence_groups_by_reason() {
         .with(node("n2").disk("d", 100 * GIB))
         .with(node("n3").disk("d", GIB));
     let mut request = request(GIB);
-    request.used_nodes.extend(["n1".to_owned(), "n2".to_owned()]);
+    request.beside.extend([on("n1"), on("n2")]);
     assert_eq!(
         place(&observed, &request).unwrap_err().to_string(),
         "no place for a copy of 1 GiB: n1, n2: already holding a copy; n3/d: 1 GiB free, of which 102.3 MiB must stay free"
@@ -158,4 +167,14 @@ fn sizes_read_well() {
     assert_eq!(bytes(1023), "1023 B");
     assert_eq!(bytes(1536), "1.5 KiB");
     assert_eq!(bytes(1 << 40), "1 TiB");
+}
+
+#[test]
+fn copies_that_share_a_node_take_disks_of_their_own_and_share_one_only_when_they_may() {
+    let mut request = Request { beside: vec![on("n1")], ..request(GIB) };
+    request.may_share.node = true;
+    let two = observed().with(node("n1").disk("d", 100 * GIB).disk("small", 10 * GIB));
+    assert_eq!(place(&two, &request).unwrap().disk, "small");
+    request.may_share.disk = false;
+    assert_eq!(reasons(place(&observed().with(node("n1").disk("d", 100 * GIB)), &request)), [Refusal::DiskHoldsCopy]);
 }

@@ -12,13 +12,14 @@
 use std::collections::BTreeMap;
 
 use addax_api::engine::Mode;
+use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_REPLICAS_READY, Endpoint, Frontend, VolumeConfig, VolumeState};
 use addax_api::{DesiredState, Engine, EngineSpec, InstanceState, ReplicaAddress, ResourceExt, condition, name};
 
 use super::{Pass, members, revert, state_of};
 use crate::action::{Action, Object};
 use crate::observed::Tabled;
-use crate::{replenish, write};
+use crate::{balance, replenish, write};
 
 /// How long an engine's start waits for replicas that may still come, in seconds.
 const REPLICAS_GRACE_SECONDS: i64 = 10;
@@ -140,12 +141,17 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     let endpoint = endpoint.map(|address| Endpoint::new(address, &engine.spec.uuid));
     let consistency = engine.status.as_ref().and_then(|status| status.consistency);
     let was_attached = pass.state() == VolumeState::Attached;
+    // Hosts that had to wait are told where to connect only when the engine lets them in.
+    let is_strict = pass.old.spec.data_locality == DataLocality::StrictLocal;
+    let told = engine.status.as_ref().map_or(&[][..], |status| &status.allowed_hosts);
+    let is_shut = || balance::hosts_wait(pass) || kept_hosts(pass, engine).iter().any(|host| !told.contains(host));
+    let hosts_wait = is_strict && !was_attached && is_shut();
     let ready = condition::is_true(&pass.status().conditions, CONDITION_REPLICAS_READY);
     let status = pass.status();
     status.current_node_id = engine.spec.node_id.clone();
     status.consistency = consistency.or(status.consistency);
     match state {
-        InstanceState::Running => {
+        InstanceState::Running if !hosts_wait => {
             status.state = VolumeState::Attached;
             status.endpoint = endpoint;
         }
@@ -221,7 +227,7 @@ fn kept_hosts(pass: &Pass<'_>, engine: &Engine) -> Vec<String> {
 /// The hosts of the volume itself and those of the tickets that hold it on this node.
 fn allowed_hosts(pass: &Pass<'_>, node: &str) -> Vec<String> {
     // What hosts remember of a volume is wrong once it is reverted.
-    if pass.new.spec.frontend == Frontend::None || revert::is_under_way(pass) {
+    if pass.new.spec.frontend == Frontend::None || revert::is_under_way(pass) || balance::hosts_wait(pass) {
         return Vec::new();
     }
     let mut hosts = pass.new.spec.allowed_hosts.clone();

@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use super::{Pass, clone, state_of};
 use crate::action::Action;
 use crate::observed::Tabled;
+use crate::scheduler::Place;
 use crate::{replenish, source, write};
 
 /// How long a new replica may be broken before another place is looked for, in seconds.
@@ -36,7 +37,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         return clone::step(pass, &doomed, good);
     }
     if good.len() < wanted {
-        let used: BTreeSet<String> = pass.replicas.values().map(|replica| replica.spec.node_id.clone()).collect();
+        let used = pass.replicas.values().map(Place::of).collect();
         let outcome = replenish::create(pass, wanted - good.len(), used);
         if outcome.is_ok() {
             doomed.iter().for_each(|name| pass.delete_replica(name));

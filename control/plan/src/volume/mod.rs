@@ -50,7 +50,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::action::{Action, Object};
 use crate::observed::{Observed, Tabled};
-use crate::{evict, recurring, replenish, write};
+use crate::{balance, offline, recurring, replenish, write};
 
 pub(crate) use attach::address_of;
 pub(crate) use members::serving;
@@ -132,7 +132,8 @@ impl<'a> Pass<'a> {
                 if !self.old.is_deleting() {
                     replenish::step(self, &config);
                 }
-                evict::step(self, &config);
+                balance::judge(self, &config);
+                offline::step(self, &config);
             }
         }
     }

@@ -30,7 +30,7 @@ use super::{Pass, held};
 use crate::action::{Action, AgentCall, CallTarget, Revert, Severity};
 use crate::hash::uuid;
 use crate::observed::{AgentView, Tabled};
-use crate::{evict, write};
+use crate::write;
 
 /// The name of this module's ticket.
 pub const TICKET: &str = "snapshot-revert";
@@ -131,7 +131,9 @@ fn no_host(pass: &Pass<'_>) -> Result<(), String> {
     let tickets = attachment.map(|attachment| attachment.spec.tickets.clone()).unwrap_or_default();
     let mut hosts: Vec<&str> = Vec::new();
     let mut names: Vec<&str> = Vec::new();
-    for (name, ticket) in tickets.iter().filter(|(name, _)| *name != TICKET && *name != evict::TICKET) {
+    for (name, ticket) in
+        tickets.iter().filter(|(name, ticket)| *name != TICKET && ticket.type_ != TicketType::OfflineRebuild)
+    {
         names.push(name);
         hosts.extend(ticket.parameters.allowed_hosts.iter().map(String::as_str));
         hosts.extend(pass.old.spec.allowed_hosts.iter().map(String::as_str));

@@ -1,0 +1,62 @@
+//! What can be chosen of a volume when it is made and changed later: the flags of `addax volume create` and `addax volume set`.
+//!
+//! Serialised, they are a merge patch of the spec that holds just what was given. The API checks it.
+
+use addax_api::placement::{AutoBalance, DataLocality};
+use addax_api::{Volume, VolumeSpec};
+use anyhow::Result;
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use kube::Client;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::{given, patch_spec, tags};
+
+/// See the module.
+#[derive(Debug, Args, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Choices {
+    /// Keep checksums beside the data: what a disk has changed is never read, and is repaired. Holds from the next attachment on.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    checksums: Option<bool>,
+    /// Whether a copy is kept on the node that serves the volume.
+    #[arg(long, value_parser = PossibleValuesParser::new(DataLocality::WORDS), value_name = "HOW")]
+    data_locality: Option<String>,
+    /// Whether copies move apart (least-effort), and also off full disks (best-effort).
+    #[arg(long = "auto-balance", value_parser = PossibleValuesParser::new(AutoBalance::WORDS), value_name = "HOW")]
+    replica_auto_balance: Option<String>,
+    /// Whether two copies may share a node when there is no other place.
+    #[arg(long = "share-nodes", value_name = "BOOL")]
+    replica_soft_anti_affinity: Option<bool>,
+    /// Whether two copies may share a zone when there is no other place.
+    #[arg(long = "share-zones", value_name = "BOOL")]
+    replica_zone_soft_anti_affinity: Option<bool>,
+    /// Whether two copies may share a disk when there is no other place.
+    #[arg(long = "share-disks", value_name = "BOOL")]
+    replica_disk_soft_anti_affinity: Option<bool>,
+    /// Whether copies that it lacks are rebuilt while nobody has it attached.
+    #[arg(long = "offline-rebuild", value_name = "BOOL")]
+    offline_replica_rebuilding: Option<bool>,
+    /// Tags that the node of a new copy must have, with commas between; '' for none.
+    #[arg(long, value_parser = tags, value_name = "TAGS")]
+    node_selector: Option<Value>,
+    /// Tags that the disk of a new copy must have, with commas between; '' for none.
+    #[arg(long, value_parser = tags, value_name = "TAGS")]
+    disk_selector: Option<Value>,
+}
+
+impl Choices {
+    /// The spec with what was given.
+    pub fn on(&self, spec: &VolumeSpec) -> Result<VolumeSpec> {
+        let all: Map<String, Value> = given(spec)?.into_iter().chain(given(self)?).collect();
+        Ok(serde_json::from_value(all.into())?)
+    }
+
+    /// Changes a volume; what follows from that is not waited for.
+    pub async fn set(&self, client: &Client, volume: &str, replicas: Option<u32>) -> Result<()> {
+        let mut fields = given(self)?;
+        fields.extend(replicas.map(|count| ("numberOfReplicas".to_owned(), count.into())));
+        patch_spec::<Volume>(client, volume, fields).await.map(drop)
+    }
+}
