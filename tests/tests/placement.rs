@@ -37,7 +37,7 @@ fn copies_follow_the_engine_and_move_into_another_zone_under_load() {
     run(&cluster, "volume create data --size 32MiB --replicas 2 --data-locality best-effort");
     let target = cluster.attach("data", "node-3", 60).unwrap();
     let log = cluster.dir().join("writes.log");
-    let load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
+    let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
     std::thread::sleep(Duration::from_millis(500));
     wait_on(&cluster, &["node-1", "node-2"]);
 

@@ -399,7 +399,7 @@ fn a_rebuild_that_fails_counts_and_waits_longer_each_time() {
 }
 
 #[test]
-fn one_rebuild_at_a_time_and_no_more_than_a_node_takes() {
+fn all_that_are_lacking_are_rebuilt_at_once_but_no_more_than_a_node_takes() {
     let two_lost = || {
         without_c()
             .with(volume("v").in_sync(&["a"]).attached_to("n1"))
@@ -408,9 +408,7 @@ fn one_rebuild_at_a_time_and_no_more_than_a_node_takes() {
             .with(replica("c", "v").on("n3", "d").running().was_healthy(0).failed(5))
     };
     let (_, after) = step(two_lost(), 6);
-    assert_eq!(after.engine_of("v").unwrap().spec.replica_addresses.keys().collect::<Vec<_>>(), ["a", "b"]);
-    let (_, after) = step(after, 7);
-    assert_eq!(after.engine_of("v").unwrap().spec.replica_addresses.len(), 2);
+    assert_eq!(after.engine_of("v").unwrap().spec.replica_addresses.keys().collect::<Vec<_>>(), ["a", "b", "c"]);
     let (_, after) = step(two_lost().with(setting("concurrent-replica-rebuild-per-node-limit", "0")), 6);
     assert_eq!(after.engine_of("v").unwrap().spec.replica_addresses.len(), 1);
 }
