@@ -2,7 +2,7 @@
 //!
 //! *How.* A volume in memory: one replica beside the engine, the other on another data plane of this machine. The second one
 //! is new at every rebuild, so all of it is copied. Hosts are `addax-perf`; runs with and without a rebuild take turns. The raw
-//! speed is that of `addax-perf` as it writes the same blocks of 1 MiB to the same target, four at a time.
+//! speed is that of `addax-perf` as it writes as much to the same target, with 4 MiB in flight like a rebuild.
 //!
 //! *When things fail.* An I/O error of the host is an error here; a goal that is missed is not. A rebuild that ends before
 //! its load does is an error, as the figure would be of something else.
@@ -29,7 +29,7 @@ const REPLICA: &str = "nqn.2026-11.io.addax:replica:b";
 const VOLUME: &str = "nqn.2026-11.io.addax:volume:rebuilds";
 /// What a host of each run does.
 const LOAD: [&str; 10] = ["--rw", "randrw", "--mix", "70", "--bs", "4k", "--qd", "4", "--time", "3s"];
-const FILL: [&str; 8] = ["--rw", "write", "--bs", "1M", "--qd", "4", "--size", "2G"];
+const FILL: [&str; 8] = ["--rw", "write", "--bs", "128k", "--qd", "32", "--size", "2G"];
 
 /// What was measured, each by run.
 #[derive(Debug, Clone, Default)]
@@ -102,8 +102,9 @@ impl Scene {
             "trsvcid": self.port.to_string(), "subnqn": REPLICA, "addax_no_replay": true});
         self.a.rpc("bdev_nvme_attach_controller", attach)?;
         let leg = json!({"name": "V", "replica": "b", "bdev_name": "Bn1", "meta_bdev_name": "Bn2"});
+        let before = self.copied()? / BLOCK;
         self.a.rpc("addax_mirror_add_leg", leg)?;
-        self.until(|mirror| mirror["healed"]["copied_blocks"].as_u64() > Some(0))
+        self.until(|mirror| mirror["healed"]["copied_blocks"].as_u64() > Some(before))
     }
 
     /// The replica leaves, for good.
