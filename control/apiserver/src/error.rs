@@ -37,6 +37,8 @@ pub enum CauseReason {
     Duplicate,
     /// The field cannot be set here.
     Forbidden,
+    /// Somebody else owns the field.
+    FieldManagerConflict,
 }
 
 impl CauseReason {
@@ -51,6 +53,7 @@ impl CauseReason {
             Self::TooMany => "FieldValueTooMany",
             Self::Duplicate => "FieldValueDuplicate",
             Self::Forbidden => "FieldValueForbidden",
+            Self::FieldManagerConflict => "FieldManagerConflict",
         }
     }
 }
@@ -210,6 +213,19 @@ impl ApiError {
         };
         let message = format!("{} \"{}\" is invalid: {list}", about.resource(), about.name);
         let mut error = Self::new(422, "Invalid", message).about(about);
+        error.0.causes = causes;
+        error
+    }
+
+    /// 409: an applied manifest would change fields of others.
+    pub fn apply_conflicts(causes: Vec<Cause>) -> Self {
+        let list: Vec<String> = causes.iter().map(|cause| format!("{}: {}", cause.message, cause.field)).collect();
+        let plural = if causes.len() == 1 { "" } else { "s" };
+        let mut error = Self::new(
+            409,
+            "Conflict",
+            format!("Apply failed with {} conflict{plural}: {}", list.len(), list.join(", ")),
+        );
         error.0.causes = causes;
         error
     }

@@ -2,17 +2,18 @@
 //! cluster and for tests. Plain `kubectl` and the `kube` crate work against it.
 //!
 //! ```text
-//! socket ─▶ server ─▶ http ─▶ rest ─▶ schema, patch, selector
+//! socket ─▶ server ─▶ http ─▶ rest ─▶ schema, patch, apply, selector
 //!                       │       └───▶ store ─▶ file
 //!                       └─▶ watch ─────▲ ▲
 //!                       gc ─────────────┘
 //! ```
 //!
-//! What it leaves out of a real API server: authorisation (a client certificate is all or nothing), server-side apply,
+//! What it leaves out of a real API server: authorisation (a client certificate is all or nothing),
 //! admission webhooks, protobuf. Everything it serves behaves as kube-apiserver does, so that controllers and tests
 //! can move between the two.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod apply;
 pub mod clock;
 pub mod discovery;
 pub mod error;

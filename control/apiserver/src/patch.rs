@@ -30,12 +30,9 @@ impl Patch {
                 drop_directives(&mut patch);
                 Ok(Self::Merge(patch))
             }
-            "application/apply-patch+yaml" | "application/apply-patch+cbor" => Err(ApiError::unsupported_media_type(
-                "server-side apply is not served here; use a merge patch or a JSON patch (kubectl apply without --server-side)",
-            )),
             other => Err(ApiError::unsupported_media_type(format!(
                 "the body of the request was in an unknown format - accepted media types include: \
-                 application/json-patch+json, application/merge-patch+json; is {other:?}"
+                 application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml; is {other:?}"
             ))),
         }
     }
@@ -131,7 +128,7 @@ mod tests {
 
     #[test]
     fn what_is_not_understood_is_refused() {
-        assert_eq!(Patch::parse("application/apply-patch+yaml", b"{}", false).unwrap_err().code(), 415);
+        assert_eq!(Patch::parse("application/apply-patch+cbor", b"{}", false).unwrap_err().code(), 415);
         assert_eq!(Patch::parse("application/strategic-merge-patch+json", b"{}", false).unwrap_err().code(), 415);
         assert_eq!(Patch::parse("application/merge-patch+json", b"[]", false).unwrap_err().code(), 400);
         assert_eq!(Patch::parse("application/json-patch+json", b"{}", false).unwrap_err().code(), 400);

@@ -92,7 +92,14 @@ async fn objects_are_created_read_changed_and_deleted() {
     let patched = api.patch("a", &PatchParams::default(), &Patch::Json::<()>(operations)).await.unwrap();
     assert_eq!(patched.data["spec"]["size"], 6);
     let apply = api.patch("a", &PatchParams::apply("me"), &Patch::Apply(gadget("a", json!({"size": 8})))).await;
-    assert_eq!(refusal(apply).code, 415);
+    assert_eq!(
+        refusal(apply).message,
+        r#"Apply failed with 1 conflict: conflict with "before-first-apply" using test.example/v1: .spec.size"#
+    );
+    let (force, manifest) = (PatchParams::apply("me").force(), Patch::Apply(gadget("a", json!({"size": 8}))));
+    let applied = api.patch("a", &force, &manifest).await.unwrap();
+    assert_eq!(applied.data["spec"]["size"], 8);
+    assert_eq!(api.patch("a", &force, &manifest).await.unwrap().metadata, applied.metadata, "nothing is written again");
 
     assert!(api.delete("a", &DeleteParams::default()).await.unwrap().is_right());
     assert_eq!(refusal(api.get("a").await).code, 404);

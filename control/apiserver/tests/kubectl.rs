@@ -150,11 +150,16 @@ async fn manifests_are_applied_and_bad_ones_refused() {
         .output(&["apply", "--validate=warn", "-f", "-"], &MANIFEST.replace("size: 4", "size: 6\n  sise: 1"))
         .await;
     assert!(String::from_utf8_lossy(&warned.stderr).contains("Warning: unknown field"), "{warned:?}");
-    let server_side = kubectl.refused(&["apply", "--server-side", "-f", "-"], MANIFEST).await;
-    assert!(server_side.contains("server-side apply is not served"), "{server_side}");
     assert!(
         kubectl.run(&["apply", "--dry-run=server", "-f", "-"], &MANIFEST.replace("4", "8")).await.contains("dry run")
     );
+    let server_side = ["apply", "--server-side", "-f", "-"];
+    assert!(kubectl.run(&server_side, &MANIFEST.replace("4", "8")).await.contains("serverside-applied"));
+    kubectl.run(&["patch", "gadget", "a", "--type=merge", "-p", r#"{"spec": {"size": 10}}"#], "").await;
+    let conflict = kubectl.refused(&server_side, &MANIFEST.replace("4", "12")).await;
+    assert!(conflict.contains(r#"conflict with "kubectl-patch""#) && conflict.contains(".spec.size"), "{conflict}");
+    kubectl.run(&[&server_side[..], &["--force-conflicts"]].concat(), &MANIFEST.replace("4", "12")).await;
+    kubectl.run(&["wait", "gadget/a", "--for=jsonpath={.spec.size}=12", "--timeout=20s"], "").await;
 
     kubectl.run(&["create", "configmap", "c", "--from-literal=k=v"], "").await;
     assert_eq!(words(&kubectl.run(&["get", "configmaps"], "").await)[1][..2], ["c", "1"]);

@@ -26,6 +26,8 @@ struct Answer {
     warnings: BTreeSet<String>,
     /// The object, without what differs from server to server.
     object: Value,
+    /// Who owns which of its fields, for requests that name a manager.
+    owners: Value,
 }
 
 impl Answer {
@@ -38,6 +40,7 @@ impl Answer {
     fn is_like(&self, real: &Self) -> bool {
         (self.code, &self.reason, &self.warnings, &self.object)
             == (real.code, &real.reason, &real.warnings, &real.object)
+            && self.owners == real.owners
             && self.fields.is_subset(&real.fields)
             && self.fields.is_empty() == real.fields.is_empty()
     }
@@ -45,8 +48,8 @@ impl Answer {
 
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { code, reason, message, fields, warnings, object } = self;
-        write!(f, "{code} {reason} {message:?} fields {fields:?} warnings {warnings:?} {object}")
+        let Self { code, reason, message, fields, warnings, object, owners } = self;
+        write!(f, "{code} {reason} {message:?} fields {fields:?} warnings {warnings:?} {object} {owners}")
     }
 }
 
@@ -81,6 +84,9 @@ impl Call {
         let warnings = warnings.collect::<Result<_>>()?;
         let body = response.into_body().collect_bytes().await?;
         match serde_json::from_slice(&body) {
+            Ok(body) if self.path.contains("fieldManager=") => {
+                Ok(Answer { owners: owners(&body), ..answer(code, warnings, body) })
+            }
             Ok(body) => Ok(answer(code, warnings, body)),
             // Plain text, as the real server answers for paths that it does not know.
             Err(_) => Ok(Answer { code, warnings, message: String::from_utf8(body.to_vec())?, ..Answer::default() }),
@@ -98,7 +104,7 @@ fn answer(code: u16, warnings: BTreeSet<String>, body: Value) -> Answer {
             fields,
             reason: text("reason"),
             message: text("message"),
-            object: Value::Null,
+            ..Answer::default()
         };
     }
     let mut object = body;
@@ -110,6 +116,14 @@ fn answer(code: u16, warnings: BTreeSet<String>, body: Value) -> Answer {
         strip_table(&mut object);
     }
     Answer { code, warnings, object, ..Answer::default() }
+}
+
+fn owners(object: &Value) -> Value {
+    let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();
+    let name = |entry: &Value| {
+        ["manager", "operation", "subresource"].map(|key| entry[key].as_str().unwrap_or_default()).join(" ")
+    };
+    entries.map(|entry| (name(entry), entry["fieldsV1"].clone())).collect()
 }
 
 fn refused_fields(causes: &Value) -> BTreeSet<String> {

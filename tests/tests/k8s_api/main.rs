@@ -4,6 +4,7 @@
 //! rules on objects that it has already refused. Where they differ otherwise the tables say so.
 #![allow(clippy::unwrap_used)]
 
+mod apply;
 mod exchange;
 mod kinds;
 mod volumes;
@@ -36,6 +37,7 @@ async fn the_embedded_api_server_answers_as_the_real_one_does() {
         kinds::ours(),
         kinds::built_in(),
         kinds::reads(),
+        apply::steps(),
     ] {
         compare(steps, &real, &embedded, &mut problems).await;
     }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     clock::Clock,
-    error::ApiError,
+    error::{ApiError, Cause},
     fault::{Outcome, RequestInfo},
     patch::Patch,
     registry::{Access, Kind},
@@ -138,6 +138,9 @@ impl ApiService {
             "list" => self.list(call),
             "create" => self.create(call, self.read(body).await?).await,
             "update" => self.update(call, self.read(body).await?).await,
+            "patch" if call.media_type == "application/apply-patch+yaml" => {
+                self.apply(call, self.read(body).await?).await
+            }
             "patch" => self.patch(call, self.read(body).await?).await,
             "delete" => self.delete(call, self.read(body).await?).await,
             _ => self.delete_collection(call, self.read(body).await?).await,
@@ -204,6 +207,21 @@ impl ApiService {
         let written =
             self.inner.api.patch(&call.kind, call.namespace(), call.name(), call.part, &patch, options).await?;
         Ok(json_answer(StatusCode::OK, &written.object, &written.warnings))
+    }
+
+    async fn apply(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
+        let options = write_options(call)?;
+        if options.field_manager.is_empty() {
+            let cause = Cause::required("fieldManager", "is required for apply patch");
+            return Err(ApiError::invalid(call.kind.about_kind(call.name()), vec![cause]));
+        }
+        let manifest: Value = serde_json::from_slice(&body)
+            .or_else(|_| serde_saphyr::from_slice(&body))
+            .map_err(|error| ApiError::bad_request(format!("error decoding YAML: {error}")))?;
+        let applied = (manifest, call.query.flag("force"));
+        let (written, is_new) =
+            self.inner.api.apply(&call.kind, call.namespace(), call.name(), call.part, applied, options).await?;
+        Ok(json_answer(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &written.object, &written.warnings))
     }
 
     async fn delete(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
@@ -380,7 +398,7 @@ fn parse_dry_run(values: &[&str]) -> Result<bool, ApiError> {
     }
 }
 
-fn write_options(call: &Call) -> Result<WriteOptions, ApiError> {
+fn write_options(call: &Call) -> Result<WriteOptions<'_>, ApiError> {
     let field_validation = match call.query.text("fieldValidation") {
         "" | "Warn" => FieldValidation::Warn,
         "Ignore" => FieldValidation::Ignore,
@@ -391,7 +409,8 @@ fn write_options(call: &Call) -> Result<WriteOptions, ApiError> {
             )));
         }
     };
-    Ok(WriteOptions { dry_run: parse_dry_run(&[call.query.text("dryRun")])?, field_validation })
+    let field_manager = call.query.text("fieldManager");
+    Ok(WriteOptions { field_manager, dry_run: parse_dry_run(&[call.query.text("dryRun")])?, field_validation })
 }
 
 /// The options of a deletion: in the body, or else in the query.

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    error::{ApiError, Cause},
+    error::{ApiError, Cause, CauseReason},
     registry::Kind,
     schema::{Schema, format::is_dns_label, prune::prune, validate::validate},
 };
@@ -30,7 +30,8 @@ static SCHEMA: LazyLock<Option<Schema>> = LazyLock::new(|| {
     let text = json!({"type": "string"});
     let time = json!({"type": "string", "nullable": true, "format": "date-time"});
     let flag = json!({"type": "boolean", "nullable": true});
-    let owner = json!({"type": "object", "required": ["apiVersion", "kind", "name", "uid"], "properties": {
+    let required = ["apiVersion", "kind", "name", "uid"];
+    let owner = json!({"type": "object", "x-kubernetes-map-type": "atomic", "required": required, "properties": {
         "apiVersion": {"type": "string", "minLength": 1}, "kind": {"type": "string", "minLength": 1},
         "name": {"type": "string", "minLength": 1}, "uid": {"type": "string", "minLength": 1},
         "controller": flag, "blockOwnerDeletion": flag,
@@ -40,12 +41,18 @@ static SCHEMA: LazyLock<Option<Schema>> = LazyLock::new(|| {
         "generation": {"type": "integer", "nullable": true}, "creationTimestamp": time, "deletionTimestamp": time,
         "deletionGracePeriodSeconds": {"type": "integer", "nullable": true},
         "labels": texts, "annotations": texts,
-        "ownerReferences": {"type": "array", "nullable": true, "items": owner},
-        "finalizers": {"type": "array", "nullable": true, "items": text},
+        "ownerReferences": {"type": "array", "nullable": true, "items": owner,
+            "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["uid"]},
+        "finalizers": {"type": "array", "nullable": true, "items": text, "x-kubernetes-list-type": "set"},
         "managedFields": {"type": "array", "nullable": true, "items": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}},
     }});
     crate::schema::ObjectSchema::compile(&schema).map(|schema| schema.root).ok()
 });
+
+/// The schema of `metadata`.
+pub(crate) fn schema() -> Option<&'static Schema> {
+    SCHEMA.as_ref()
+}
 
 /// Brings `metadata` into shape: unknown fields are dropped and returned, empty ones and managed fields removed.
 ///
@@ -62,11 +69,12 @@ pub fn normalize(object: &mut Value) -> Result<Vec<String>, ApiError> {
     if !metadata.is_object() {
         return Err(ApiError::bad_request("metadata is not an object"));
     }
-    let Some(schema) = SCHEMA.as_ref() else {
+    let Some(schema) = schema() else {
         return Err(ApiError::internal("the schema of metadata does not compile"));
     };
     let dropped = prune(schema, metadata).into_iter().map(|field| format!("metadata.{field}")).collect();
-    if let Some(cause) = validate(schema, metadata).into_iter().next() {
+    // The types of its lists are for apply: kube-apiserver takes a finalizer twice.
+    if let Some(cause) = validate(schema, metadata).into_iter().find(|cause| cause.reason != CauseReason::Duplicate) {
         return Err(ApiError::bad_request(format!("metadata.{}: {}", cause.field, cause.message)));
     }
     if let Some(fields) = metadata.as_object_mut() {
@@ -179,7 +187,7 @@ fn check_annotations(annotations: &Value, causes: &mut Vec<Cause>) {
     }
     if bytes > ANNOTATIONS_BYTES_MAX {
         let message = format!("Too long: may not be more than {ANNOTATIONS_BYTES_MAX} bytes, is {bytes}");
-        causes.push(Cause::new("metadata.annotations", crate::error::CauseReason::TooLong, message));
+        causes.push(Cause::new("metadata.annotations", CauseReason::TooLong, message));
     }
 }
 

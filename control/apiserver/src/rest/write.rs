@@ -1,4 +1,4 @@
-//! Creating, updating and patching.
+//! Creating, updating, patching and applying.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::{ATTEMPTS_MAX, Api, meta};
 use crate::{
+    apply::{Owners, Writer},
     error::{ApiError, Cause},
     patch::Patch,
     registry::{Kind, builtin},
@@ -42,7 +43,9 @@ pub enum Subresource {
 
 /// How to write.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct WriteOptions {
+pub struct WriteOptions<'a> {
+    /// Who comes to own the fields that are written; empty when the request names nobody.
+    pub field_manager: &'a str,
     /// Do everything but commit.
     pub dry_run: bool,
     /// See [`FieldValidation`].
@@ -58,6 +61,9 @@ pub struct Written {
     pub warnings: Vec<String>,
 }
 
+/// An object that is to be written, and its owners if it was applied.
+type Draft = (Value, Option<Owners>);
+
 impl Api {
     /// Creates an object.
     ///
@@ -68,9 +74,21 @@ impl Api {
         kind: &Kind,
         namespace: &str,
         object: Value,
-        options: WriteOptions,
+        options: WriteOptions<'_>,
+    ) -> Result<Written, ApiError> {
+        self.create_owned(kind, namespace, (object, None), options).await
+    }
+
+    async fn create_owned(
+        &self,
+        kind: &Kind,
+        namespace: &str,
+        (object, applied): Draft,
+        options: WriteOptions<'_>,
     ) -> Result<Written, ApiError> {
         let mut object = self.take_envelope(kind, object)?;
+        let now = self.clock.now_text();
+        let writer = Writer { kind, part: Subresource::Main, manager: options.field_manager, now: &now };
         let mut unknown = meta::normalize(&mut object)?;
         check_namespace_field(kind, &object, namespace)?;
         if !meta::text(&object, "resourceVersion").is_empty() {
@@ -107,6 +125,7 @@ impl Api {
             }
             let mut new = object.clone();
             check_object(kind, &mut new, None)?;
+            applied.clone().unwrap_or_else(|| writer.update(&Value::Null, &new, None)).put(kind, &mut new);
             match self.commit_new(kind, namespace, &name, new, options).await {
                 Err(error) if is_generated && error.reason() == "AlreadyExists" => {}
                 result => return result.map(|object| Written { object, warnings }),
@@ -121,7 +140,7 @@ impl Api {
         namespace: &str,
         name: &str,
         object: Value,
-        options: WriteOptions,
+        options: WriteOptions<'_>,
     ) -> Result<Arc<Value>, ApiError> {
         let key = kind.key(namespace, name);
         let stored = kind.stored(object);
@@ -149,16 +168,11 @@ impl Api {
         name: &str,
         part: Subresource,
         object: Value,
-        options: WriteOptions,
+        options: WriteOptions<'_>,
     ) -> Result<Written, ApiError> {
         let object = self.take_envelope(kind, object)?;
-        let body_name = meta::text(&object, "name");
-        if body_name != name {
-            let message = format!("the name of the object ({body_name}) does not match the name on the URL ({name})");
-            return Err(ApiError::bad_request(message));
-        }
-        check_namespace_field(kind, &object, namespace)?;
-        self.modify(kind, namespace, name, part, options, |_| Ok(object.clone())).await
+        check_identity(kind, &object, namespace, name)?;
+        self.modify(kind, namespace, name, part, options, |_| Ok((object.clone(), None))).await
     }
 
     /// Patches an object, or its status.
@@ -172,7 +186,7 @@ impl Api {
         name: &str,
         part: Subresource,
         patch: &Patch,
-        options: WriteOptions,
+        options: WriteOptions<'_>,
     ) -> Result<Written, ApiError> {
         let apply = |current: &Value| {
             let object = self.take_envelope(kind, patch.apply(current)?)?;
@@ -180,9 +194,52 @@ impl Api {
                 return Err(ApiError::bad_request("metadata.name cannot be changed"));
             }
             check_namespace_field(kind, &object, namespace)?;
-            Ok(object)
+            Ok((object, None))
         };
         self.modify(kind, namespace, name, part, options, apply).await
+    }
+
+    /// Applies a manifest to an object or its status, by force or not; says also whether that has made the object.
+    ///
+    /// # Errors
+    /// As [`Api::create`] and [`Api::update`]; 409 also when others own fields that it changes.
+    pub async fn apply(
+        &self,
+        kind: &Kind,
+        namespace: &str,
+        name: &str,
+        part: Subresource,
+        (manifest, force): (Value, bool),
+        options: WriteOptions<'_>,
+    ) -> Result<(Written, bool), ApiError> {
+        let mut manifest = self.take_envelope(kind, manifest)?;
+        if Owners::of(&manifest).is_some() {
+            return Err(ApiError::bad_request("metadata.managedFields must be nil"));
+        }
+        let mut unknown = meta::normalize(&mut manifest)?;
+        unknown.extend(prune(&kind.schema.root, &mut manifest));
+        field_warnings(kind, &unknown, FieldValidation::Strict)?;
+        if meta::text(&manifest, "name").is_empty() {
+            manifest["metadata"]["name"] = json!(name);
+        }
+        check_identity(kind, &manifest, namespace, name)?;
+        let manifest = only_part(kind, manifest, part);
+        let now = self.clock.now_text();
+        let writer = Writer { kind, part, manager: options.field_manager, now: &now };
+        let make = |old: &Value| writer.apply(old, &manifest, force).map(|(new, owners)| (new, Some(owners)));
+        for _ in 0..ATTEMPTS_MAX {
+            match self.modify(kind, namespace, name, part, options, make).await {
+                Err(error) if error.code() == 404 && part == Subresource::Main => {}
+                result => return result.map(|written| (written, false)),
+            }
+            // A manifest with a uid or a version means an object that was there.
+            check_preconditions(kind, name, &manifest, &Value::Null)?;
+            match self.create_owned(kind, namespace, make(&Value::Null)?, options).await {
+                Err(error) if error.reason() == "AlreadyExists" => {}
+                result => return result.map(|written| (written, true)),
+            }
+        }
+        Err(ApiError::stale(kind.about(name)))
     }
 
     /// Makes a new object from the stored one and commits it, starting over when another write comes first.
@@ -192,16 +249,20 @@ impl Api {
         namespace: &str,
         name: &str,
         part: Subresource,
-        options: WriteOptions,
-        make: impl Fn(&Value) -> Result<Value, ApiError>,
+        options: WriteOptions<'_>,
+        make: impl Fn(&Value) -> Result<Draft, ApiError>,
     ) -> Result<Written, ApiError> {
+        let now = self.clock.now_text();
+        let writer = Writer { kind, part, manager: options.field_manager, now: &now };
         for _ in 0..ATTEMPTS_MAX {
             let entry = self.entry(kind, namespace, name)?;
             let old = kind.served(&entry.value);
-            let mut new = make(&old)?;
+            let (mut new, applied) = make(&old)?;
+            let told = Owners::of(&new);
             let unknown = meta::normalize(&mut new)?;
             check_preconditions(kind, name, &new, &old)?;
-            let (new, warnings) = prepare_update(kind, new, &old, part, unknown, options.field_validation)?;
+            let (mut new, warnings) = prepare_update(kind, new, &old, part, unknown, options.field_validation)?;
+            applied.unwrap_or_else(|| writer.update(&old, &new, told)).put(kind, &mut new);
             if same_content(&new, &old) {
                 return Ok(Written { object: old, warnings });
             }
@@ -242,6 +303,15 @@ impl Api {
 
 fn is_namespace(kind: &Kind) -> bool {
     kind.group.is_empty() && kind.plural == builtin::NAMESPACES
+}
+
+fn check_identity(kind: &Kind, object: &Value, namespace: &str, name: &str) -> Result<(), ApiError> {
+    let body_name = meta::text(object, "name");
+    if body_name != name {
+        let message = format!("the name of the object ({body_name}) does not match the name on the URL ({name})");
+        return Err(ApiError::bad_request(message));
+    }
+    check_namespace_field(kind, object, namespace)
 }
 
 fn check_namespace_field(kind: &Kind, object: &Value, namespace: &str) -> Result<(), ApiError> {
@@ -331,6 +401,20 @@ fn field_warnings(kind: &Kind, unknown: &[String], validation: FieldValidation) 
             sentences.join(", ")
         ))),
     }
+}
+
+/// A manifest without what a write to that part leaves alone; its preconditions stay.
+fn only_part(kind: &Kind, mut manifest: Value, part: Subresource) -> Value {
+    if part == Subresource::Status {
+        let (uid, version) = (meta::text(&manifest, "uid"), meta::text(&manifest, "resourceVersion"));
+        let mut status = json!({"metadata": {"uid": uid, "resourceVersion": version}});
+        copy_status(&mut status, &manifest);
+        return status;
+    }
+    if kind.status_subresource {
+        remove_status(&mut manifest);
+    }
+    manifest
 }
 
 fn remove_status(object: &mut Value) {

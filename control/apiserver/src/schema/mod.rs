@@ -129,6 +129,8 @@ pub struct Schema {
     pub preserve_unknown: bool,
     /// Whether `apiVersion`, `kind` and `metadata` are implied.
     pub embedded: bool,
+    /// Whether a map has one owner as a whole.
+    pub atomic_map: bool,
     /// Named fields.
     pub properties: BTreeMap<String, Schema>,
     /// Other fields.
@@ -197,6 +199,7 @@ impl Schema {
             nullable: flag("nullable"),
             int_or_string: flag("x-kubernetes-int-or-string"),
             preserve_unknown: flag("x-kubernetes-preserve-unknown-fields"),
+            atomic_map: map.get("x-kubernetes-map-type").is_some_and(|kind| kind == "atomic"),
             embedded: flag("x-kubernetes-embedded-resource"),
             properties: compile_properties(map, path, depth)?,
             additional: compile_additional(map, path, depth)?,

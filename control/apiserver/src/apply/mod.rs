@@ -1,0 +1,227 @@
+//! Server-side apply: who owns which field of an object (`metadata.managedFields`), and what an applied manifest makes of it.
+//!
+//! *Rules.* Who applies owns just the fields of the manifest, also together with others who want the same values. To change a
+//! field of another owner is a conflict, unless it is forced. A field that its last owner leaves out is removed. Any other
+//! write takes over what it changes, and never conflicts.
+//!
+//! *Other than in kube-apiserver.* Owners are written down from the first write that names a `fieldManager` which is not one
+//! of Addax's own: the many objects that no person touches stay half as large. What was there until then belongs to
+//! `before-first-apply`.
+//!
+//! *Invariant.* A write that changes nothing changes no owner's time either, so it commits nothing.
+
+mod fields;
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use self::fields::{Field, Path, Set, Shape};
+use crate::error::{ApiError, Cause, CauseReason};
+use crate::registry::Kind;
+use crate::rest::{Subresource, meta};
+
+/// Owners by other writes than apply that an object names; older ones are folded into [`ANCIENT`].
+const UPDATERS_MAX: usize = 10;
+const ANCIENT: &str = "ancient-changes";
+/// Where `kubectl apply` without `--server-side` keeps its manifest.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+/// Who owns fields.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Owner {
+    /// Not by apply.
+    updates: bool,
+    manager: String,
+    of_status: bool,
+}
+
+impl Owner {
+    fn updater(manager: &str) -> Self {
+        Self { updates: true, manager: manager.to_owned(), of_status: false }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+struct Owned {
+    fields: Set,
+    time: String,
+}
+
+/// The owners of an object's fields.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Owners(BTreeMap<Owner, Owned>);
+
+impl Owners {
+    /// Those that the object names; `None` when it does not say. Entries that make no sense own nothing.
+    pub(crate) fn of(object: &Value) -> Option<Self> {
+        let entries = object["metadata"]["managedFields"].as_array().filter(|entries| !entries.is_empty())?;
+        let entry = |entry: &Value| {
+            let manager = entry["manager"].as_str()?.to_owned();
+            let owner =
+                Owner { updates: entry["operation"] != "Apply", manager, of_status: entry["subresource"] == "status" };
+            let time = entry["time"].as_str().filter(|time| time.parse::<jiff::Timestamp>().is_ok());
+            Some((
+                owner,
+                Owned { fields: fields::decode(&entry["fieldsV1"]), time: time.unwrap_or_default().to_owned() },
+            ))
+        };
+        Some(Self(entries.iter().filter_map(entry).collect()))
+    }
+
+    /// Writes them into the object.
+    pub(crate) fn put(mut self, kind: &Kind, object: &mut Value) {
+        self.0.retain(|_, owned| !owned.fields.is_empty());
+        self.fold_oldest();
+        let mut all: Vec<_> = self.0.iter().collect();
+        all.sort_by_key(|(owner, owned)| (owner.updates, &owned.time));
+        let entry = |(owner, owned): (&Owner, &Owned)| {
+            let mut entry = json!({
+                "manager": owner.manager, "operation": if owner.updates { "Update" } else { "Apply" },
+                "apiVersion": kind.api_version(), "fieldsType": "FieldsV1", "fieldsV1": fields::encode(&owned.fields),
+            });
+            if !owned.time.is_empty() {
+                entry["time"] = json!(owned.time);
+            }
+            if owner.of_status {
+                entry["subresource"] = json!("status");
+            }
+            entry
+        };
+        let entries = (!all.is_empty()).then(|| all.into_iter().map(entry).collect());
+        meta::set_or_remove(object, "managedFields", entries);
+    }
+
+    fn fold_oldest(&mut self) {
+        let updaters = self.0.iter().filter(|(owner, _)| owner.updates && owner.manager != ANCIENT);
+        let mut by_age: Vec<_> = updaters.map(|(owner, owned)| (owned.time.clone(), owner.clone())).collect();
+        by_age.sort();
+        by_age.truncate(by_age.len().saturating_sub(UPDATERS_MAX));
+        for (_, owner) in by_age {
+            let old = self.0.remove(&owner).unwrap_or_default();
+            self.0.entry(Owner::updater(ANCIENT)).or_default().fields.extend(old.fields);
+        }
+    }
+
+    /// Nobody keeps what was changed or is gone.
+    fn release(&mut self, changed: &Set, left: &Fields<'_>) {
+        for owned in self.0.values_mut() {
+            owned.fields.retain(|path| left.contains_key(path) && !changed.contains(path));
+        }
+    }
+}
+
+type Fields<'a> = BTreeMap<Path, Field<'a>>;
+
+/// One write, as far as owners are concerned.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Writer<'a> {
+    pub(crate) kind: &'a Kind,
+    pub(crate) part: Subresource,
+    /// Empty when the request names none.
+    pub(crate) manager: &'a str,
+    pub(crate) now: &'a str,
+}
+
+impl Writer<'_> {
+    fn shape(&self) -> Shape<'_> {
+        Shape::root(&self.kind.schema.root)
+    }
+
+    fn owner(&self, updates: bool) -> Owner {
+        let manager = if self.manager.is_empty() { "unknown" } else { self.manager };
+        Owner { updates, manager: manager.to_owned(), of_status: self.part == Subresource::Status }
+    }
+
+    /// The fields that can be owned: not what names the object, nor what the server writes.
+    fn fields<'v>(&self, object: &'v Value) -> Fields<'v> {
+        const OWNED: [&str; 5] = ["f:labels", "f:annotations", "f:finalizers", "f:ownerReferences", "f:generateName"];
+        let mut all = self.shape().fields(object);
+        all.retain(|path, _| match path[0].as_str() {
+            "f:apiVersion" | "f:kind" => false,
+            "f:metadata" => path.get(1).is_some_and(|step| OWNED.contains(&step.as_str())),
+            _ => true,
+        });
+        all
+    }
+
+    fn first_owners(&self, object: &Value) -> Owners {
+        let owned = Owned { fields: self.fields(object).into_keys().collect(), time: self.now.to_owned() };
+        Owners([(Owner::updater("before-first-apply"), owned)].into())
+    }
+
+    /// The owners after a write that is no apply. `old` is null for a new object; `told` is what the writer's object named.
+    pub(crate) fn update(&self, old: &Value, new: &Value, told: Option<Owners>) -> Owners {
+        let known = told.filter(|_| self.part == Subresource::Main).or_else(|| Owners::of(old));
+        let is_stranger = !self.manager.is_empty() && !self.manager.starts_with("addax");
+        let Some(mut owners) = known.or_else(|| (is_stranger && old != new).then(|| self.first_owners(old))) else {
+            return Owners::default();
+        };
+        let after = self.fields(new);
+        let changed = changed(&self.fields(old), &after);
+        owners.release(&changed, &after);
+        if !changed.is_empty() {
+            let own = owners.0.entry(self.owner(true)).or_default();
+            own.fields.extend(changed);
+            self.now.clone_into(&mut own.time);
+        }
+        owners
+    }
+
+    /// The object and its owners with the manifest applied; `old` is null when there is none yet.
+    ///
+    /// # Errors
+    /// 409 with the fields that others own, unless `force`.
+    pub(crate) fn apply(&self, old: &Value, manifest: &Value, force: bool) -> Result<(Value, Owners), ApiError> {
+        let mut owners = Owners::of(old).unwrap_or_else(|| self.first_owners(old));
+        let last = owners.0.remove(&self.owner(false)).unwrap_or_default();
+        let is_named = |field: &Field<'_>| field.leaf.is_some() || field.is_entry || field.is_empty;
+        let wanted: Set =
+            self.fields(manifest).into_iter().filter(|(_, field)| is_named(field)).map(|(path, _)| path).collect();
+
+        let before = self.fields(old);
+        let is_unwanted = |(path, field): &(&Path, &Field<'_>)| {
+            let holds = |set: &Set| if field.is_entry { set.contains(*path) } else { fields::reaches(set, path) };
+            holds(&last.fields) && !holds(&wanted) && !owners.0.values().any(|owned| holds(&owned.fields))
+        };
+        let unwanted: Set = before.iter().filter(is_unwanted).map(|(path, _)| path.clone()).collect();
+        let mut new = old.clone();
+        self.shape().remove(&mut new, &mut Path::new(), &unwanted);
+        self.shape().merge(&mut new, manifest);
+
+        let after = self.fields(&new);
+        let changed = changed(&before, &after);
+        if !force {
+            self.refuse_conflicts(&owners, &(&changed - &self.applied_by_client(old, &before)))?;
+        }
+        owners.release(&changed, &after);
+        let time = if changed.is_empty() && wanted == last.fields { last.time } else { self.now.to_owned() };
+        owners.0.insert(self.owner(false), Owned { fields: wanted, time });
+        Ok((new, owners))
+    }
+
+    /// What `kubectl` has applied by itself before, and is still so: going over to the server's apply is no conflict.
+    fn applied_by_client(&self, old: &Value, before: &Fields<'_>) -> Set {
+        let text = old["metadata"]["annotations"][LAST_APPLIED].as_str().filter(|_| self.manager == "kubectl");
+        let manifest: Value = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+        let applied = self.fields(&manifest);
+        &applied.keys().cloned().collect::<Set>() - &changed(before, &applied)
+    }
+
+    fn refuse_conflicts(&self, others: &Owners, changed: &Set) -> Result<(), ApiError> {
+        let mut causes = Vec::new();
+        for (owner, owned) in &others.0 {
+            let how = if owner.updates { format!(" using {}", self.kind.api_version()) } else { String::new() };
+            let message = format!("conflict with {:?}{how}", owner.manager);
+            let cause = |path| Cause::new(fields::show(path), CauseReason::FieldManagerConflict, &message);
+            causes.extend(owned.fields.intersection(changed).map(cause));
+        }
+        if causes.is_empty() { Ok(()) } else { Err(ApiError::apply_conflicts(causes)) }
+    }
+}
+
+/// The fields that are new, or have another value.
+fn changed(before: &Fields<'_>, after: &Fields<'_>) -> Set {
+    let differs = |(path, field): &(&Path, &Field<'_>)| before.get(*path).is_none_or(|old| old.leaf != field.leaf);
+    after.iter().filter(differs).map(|(path, _)| path.clone()).collect()
+}
