@@ -131,7 +131,7 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     for (copy, number) in bench.copies.iter().zip([100, 200, 300]) {
         bench.rot(copy, number);
     }
-    let outcome = bench.cluster.json(&["volume", "verify", VOLUME]).unwrap()[0].clone();
+    let outcome = bench.cluster.json(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap()[0].clone();
     assert_eq!((&outcome["phase"], &outcome["repaired"]), (&"verified".into(), &(3 * BLOCK).into()), "{outcome:#}");
     for (copy, number) in bench.copies.iter().zip([100, 200, 300]) {
         assert!(bench.holds(copy, number), "block {number} of {}", copy.name);
@@ -157,11 +157,11 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     }
     assert!(host.read(401, 1).unwrap() == block(401));
     bench.wait_damage(&bench.copies[0], 400, "lost");
-    let refused = bench.cluster.cli(&["volume", "verify", VOLUME]).unwrap_err().to_string();
+    let refused = bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap_err().to_string();
     assert!(refused.contains("no copy has 4 KiB as they were written"), "{refused}");
     host.write(400, &block(400)).unwrap();
     assert!(host.read(400, 1).unwrap() == block(400));
-    bench.cluster.cli(&["volume", "verify", VOLUME]).unwrap();
+    bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
     let intact = |found: &Value| {
         let conditions = found["status"]["conditions"].as_array().unwrap();
         conditions.iter().any(|condition| condition["type"] == "Intact" && condition["status"] == "True")
@@ -174,13 +174,13 @@ fn without_checksums_copies_that_differ_are_told_and_nothing_is_voted() {
     let bench = Bench::new("--write-through");
     let mut host = bench.connect();
     host.write(0, &(0..BLOCKS).flat_map(block).collect::<Vec<u8>>()).unwrap();
-    bench.cluster.cli(&["volume", "verify", VOLUME]).unwrap();
+    bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
     let copy = &bench.copies[1];
     bench.rot(copy, 100);
-    let refused = bench.cluster.cli(&["volume", "verify", VOLUME]).unwrap_err().to_string();
+    let refused = bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap_err().to_string();
     assert!(refused.contains("differ"), "{refused}");
     bench.wait_damage(copy, 100, "undecided");
     assert!(!bench.holds(copy, 100) && bench.holds(&bench.copies[0], 100));
     host.write(100, &block(100)).unwrap();
-    bench.cluster.cli(&["volume", "verify", VOLUME]).unwrap();
+    bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
 }

@@ -352,8 +352,8 @@ impl Core {
             match (verdict, runs.last_mut()) {
                 (Verdict::Fine, _) => {}
                 (Verdict::Learn(sum), _) => {
-                    learned = true;
                     if let Some(table) = self.sums_mut() {
+                        learned = true;
                         table.learn(lba, i, sum);
                     }
                 }

@@ -274,3 +274,14 @@ fn a_failed_write_leaves_nothing_that_is_refused_later() {
     assert_eq!(volume.read(0, 4), Ok(vec![7; 4]));
     assert_eq!(volume.rot(), []);
 }
+
+#[test]
+fn a_scrub_of_a_volume_that_keeps_no_checksums_tells_where_members_differ_and_ends() {
+    let mut params = params(&["a", "b"], &[]);
+    params.options.sums.as_mut().unwrap().kept = false;
+    let mut volume = Volume::open(params, vec![vec![5; BLOCKS as usize]; 2], BTreeMap::new());
+    volume.data[1][63] = 666;
+    volume.scrub();
+    assert_eq!(volume.rot(), [0, 1].map(|leg| (leg, 63, 1, RotOutcome::Undecided)));
+    assert_eq!((volume.bench.core.status().scrub.passes, volume.data[1][63]), (1, 666));
+}
