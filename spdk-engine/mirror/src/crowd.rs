@@ -17,7 +17,7 @@ const WIDE: u64 = 64;
 /// See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Crowd {
-    buckets: Box<[u32]>,
+    buckets: Box<[u32; BUCKETS]>,
     wide: u32,
     live: u32,
     /// Blocks of a granule, as a power of two.
@@ -27,7 +27,7 @@ pub(crate) struct Crowd {
 impl Crowd {
     /// An empty filter with granules of `1 << shift` blocks.
     pub(crate) fn new(shift: u32) -> Self {
-        Self { buckets: vec![0; BUCKETS].into_boxed_slice(), wide: 0, live: 0, shift }
+        Self { buckets: Box::new([0; BUCKETS]), wide: 0, live: 0, shift }
     }
 
     /// First and last granule.
@@ -42,18 +42,19 @@ impl Crowd {
         if last - first >= WIDE {
             self.wide += 1;
         } else {
-            (first..=last).for_each(|granule| self.buckets[bucket(granule)] += 1);
+            (first..last + 1).for_each(|granule| self.buckets[bucket(granule)] += 1);
         }
     }
 
     /// Takes out a range that was added.
+    #[inline(always)]
     pub(crate) fn remove(&mut self, start: u64, end: u64) {
         self.live -= 1;
         let (first, last) = self.granules(start, end);
         if last - first >= WIDE {
             self.wide -= 1;
         } else {
-            (first..=last).for_each(|granule| self.buckets[bucket(granule)] -= 1);
+            (first..last + 1).for_each(|granule| self.buckets[bucket(granule)] -= 1);
         }
     }
 
@@ -73,7 +74,7 @@ impl Crowd {
         if self.wide > 0 || last - first >= WIDE {
             return self.live == count;
         }
-        (first..=last).all(|granule| self.buckets[bucket(granule)] == count)
+        (first..last + 1).all(|granule| self.buckets[bucket(granule)] == count)
     }
 }
 

@@ -135,6 +135,7 @@ impl HostOps {
     }
 
     /// Takes a command in; its slot and generation.
+    #[inline(always)]
     pub(crate) fn insert(&mut self, fresh: HostOp) -> (u32, u32) {
         if let Some(slot) = self.free.pop() {
             let place = &mut self.slots[slot as usize];
@@ -146,6 +147,7 @@ impl HostOps {
         (self.slots() - 1, fresh.generation)
     }
 
+    #[inline(always)]
     pub(crate) fn remove(&mut self, slot: u32) -> Option<HostOp> {
         let op = self.slots.get_mut(slot as usize).filter(|o| o.stage != Stage::Free)?;
         let gone = *op;

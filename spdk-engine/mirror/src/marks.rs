@@ -89,6 +89,7 @@ impl Core {
     }
 
     /// A change is answered: it no longer counts at its regions.
+    #[inline(always)]
     pub(crate) fn unmark(&mut self, lba: u64, blocks: u32) {
         if let Some(wib) = self.wib.as_mut() {
             wib.end_write(wib.geometry.regions_of(lba, blocks));

@@ -118,7 +118,7 @@ impl Core {
     }
 
     /// Nobody waits for the command's range, its members carry the record, and a read's lease is far from its end.
-    #[inline]
+    #[inline(always)]
     fn may_answer(&self, now: Nanos, op: &HostOp) -> bool {
         let holds = match op.op {
             Op::Read => {

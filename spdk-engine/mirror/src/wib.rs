@@ -45,6 +45,14 @@ struct Live {
     last_write: Nanos,
 }
 
+impl Live {
+    fn count(&mut self, now: Nanos, keeps_cooling: bool) {
+        self.writes += 1;
+        self.last_write = now;
+        self.cooling &= keeps_cooling;
+    }
+}
+
 /// The sets. See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct Wib {
@@ -150,8 +158,13 @@ impl Wib {
     }
 
     /// A write begins. True when all its regions are ready; then it is counted there. Else nothing has changed.
+    #[inline(always)]
     pub(crate) fn begin_write(&mut self, (first, last): (u32, u32), now: Nanos) -> bool {
-        if !(first..=last).all(|r| self.place(r).is_some_and(|p| self.live[p].ready)) {
+        if first == last {
+            let keeps_cooling = self.keeps_cooling;
+            return self.live_mut(first).filter(|live| live.ready).map(|live| live.count(now, keeps_cooling)).is_some();
+        }
+        if !self.is_ready((first, last)) {
             return false;
         }
         self.count_write((first, last), now);
@@ -162,9 +175,7 @@ impl Wib {
         let keeps_cooling = self.keeps_cooling;
         for region in first..=last {
             if let Some(live) = self.live_mut(region) {
-                live.writes += 1;
-                live.last_write = now;
-                live.cooling &= keeps_cooling;
+                live.count(now, keeps_cooling);
             }
         }
     }
@@ -255,6 +266,7 @@ impl Wib {
     }
 
     /// A write is answered: all members have it, or it left nothing unequal.
+    #[inline(always)]
     pub(crate) fn end_write(&mut self, (first, last): (u32, u32)) {
         for region in first..=last {
             if let Some(live) = self.live_mut(region) {

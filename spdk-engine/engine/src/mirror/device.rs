@@ -35,7 +35,7 @@ use std::sync::Arc;
 use addax_hugepages::{Buf, BufSlice};
 use mirror_core::{
     Action, CopySlot, DropReason, Event, HostError, HostId, Input, IoId, LegError, LegId, Op, OpenParams, Payload,
-    SwapId, SwapOutcome,
+    Sent, SwapId, SwapOutcome,
 };
 use nvme_wire::Status;
 use serde_json::{Value, json};
@@ -65,6 +65,8 @@ const PROGRESS_NS: Nanos = NANOS_PER_S / 5;
 const WAITING_MAX: usize = 1 << 16;
 /// Tag of an I/O whose outcome nobody waits for.
 const NO_RUN: u64 = u64::MAX;
+/// Tag of no I/O: the commands of this turn have come, and are to be sent.
+const SEND_DECIDED: u64 = u64::MAX - 1;
 
 /// The mirrors whose home is this core, by name.
 #[derive(Default)]
@@ -151,8 +153,12 @@ struct LegRun {
 pub struct Device {
     name: String,
     block_size: u32,
+    /// The volume has chosen checksums; without, the core is not even asked about them.
+    wants_sums: bool,
     machine: RefCell<mirror_core::Core>,
     hosts: RefCell<Slab<Io>>,
+    /// Those of them that the core has taken, and that are not sent yet.
+    decided: RefCell<Vec<(HostId, Op, Sent)>>,
     /// I/O of hosts for which the core had no room.
     waiting: RefCell<VecDeque<Io>>,
     /// What waits is being told again.
@@ -215,8 +221,10 @@ impl Device {
         let device = Rc::new(Self {
             name,
             block_size,
+            wants_sums: params.options.sums.is_some_and(|sums| sums.kept),
             machine: RefCell::new(mirror_core::Core::open(params)?),
             hosts: RefCell::default(),
+            decided: RefCell::default(),
             waiting: RefCell::default(),
             admitting: Cell::new(false),
             legs: RefCell::default(),
@@ -322,6 +330,7 @@ impl Device {
         let (id, changed) = found;
         if changed && !self.machine.borrow().status().lost.contains(&id) {
             // A session that seems to be there is of a time that is over.
+            self.send_decided(core);
             self.reset_leg(core, id);
         }
         true
@@ -464,6 +473,7 @@ impl Device {
         if self.dead.get() {
             return;
         }
+        self.send_decided(core);
         let now = self.advance(now);
         // Empty but for its room; an action that leads to an input at once finds a new one here.
         let mut out = self.actions.take();
@@ -752,6 +762,9 @@ fn is_zero(buf: &BufSlice) -> bool {
 
 impl IoSink for Device {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
+        if tag == SEND_DECIDED {
+            return self.send_decided(core);
+        }
         let run = self.runs.borrow_mut().try_remove(tag as usize);
         if let Some(run) = run {
             self.run_done(core, run, status);

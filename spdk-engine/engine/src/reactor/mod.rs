@@ -376,6 +376,11 @@ impl Core {
         self.0.done.borrow_mut().push_back(Done { sink, tag, status });
     }
 
+    /// Tells a sink of a success without any I/O, with the completions: unlike [`Self::defer`] it allocates nothing.
+    pub fn notify(&self, sink: Rc<dyn IoSink>, tag: u64) {
+        self.0.done.borrow_mut().push_back(Done { sink, tag, status: IoStatus::SUCCESS });
+    }
+
     /// Calls [`OnReady::turn_ends`] at the end of this turn; the caller sees to it that it asks once.
     pub fn queue_flush(&self, socket: Rc<dyn OnReady>) {
         self.0.flushes.borrow_mut().push(socket);

@@ -3,9 +3,11 @@
 //! *What it is.* A [`Port`] is a leg's channel and whom to tell of its answers; the tag of an I/O there is the core's own
 //! number, so there is no table in between. The usual I/O takes the core's quick way (`mirror_core::Core::quick_host`):
 //! it is sent to all its legs in one go, and answers are counted without a list of actions. What is not usual goes through
-//! [`Device::input_at`].
+//! [`Device::input_at`]. The commands of a turn are all decided before the first is sent: copies of data in between would
+//! push the core's tables out of the processor's cache.
 //!
-//! *Invariants.* A port lives as long as its leg, and as long as anything is in flight on it. Nothing that is submitted
+//! *Invariants.* What was decided is sent before anything that the core asks for later, and before a leg is reset.
+//! A port lives as long as its leg, and as long as anything is in flight on it. Nothing that is submitted
 //! ends before the submit returns, so the tables may be looked at meanwhile.
 //!
 //! *When things fail.* See [`super`]: an answer that is late or no success is judged there.
@@ -15,7 +17,7 @@ use std::rc::Rc;
 use mirror_core::{Answered, HostId, Input, IoId, LegError, LegId, Op, Sent};
 use nvme_wire::Status;
 
-use super::{Device, LATE_NS, LegRun, Part};
+use super::{Device, LATE_NS, LegRun, Part, SEND_DECIDED};
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, share};
 use crate::reactor::Core;
 
@@ -59,12 +61,23 @@ impl Device {
         let sent = self.machine.borrow_mut().quick_host(now, id, op, lba, blocks);
         match sent {
             Some(sent) => {
-                if matches!(op, Op::Write { .. }) {
+                if self.wants_sums && matches!(op, Op::Write { .. }) {
                     self.note_write(id, lba, blocks);
                 }
-                self.send_host(core, id, op, sent);
+                let mut decided = self.decided.borrow_mut();
+                if decided.is_empty() {
+                    core.notify(Rc::clone(self) as Rc<dyn IoSink>, SEND_DECIDED);
+                }
+                decided.push((id, op, sent));
             }
             None => self.input_at(core, now, Input::Host { id, op, lba, blocks }),
+        }
+    }
+
+    /// Sends what the core has decided by its quick way.
+    pub(super) fn send_decided(self: &Rc<Self>, core: &Core) {
+        for (id, op, sent) in self.decided.borrow_mut().drain(..) {
+            self.send_host(core, id, op, sent);
         }
     }
 
@@ -124,7 +137,7 @@ impl Device {
 impl IoSink for Port {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let (device, io) = (&self.device, IoId(tag));
-        if status.is_success() && device.counts_at_once(self.leg, io) {
+        if status.is_success() && (!device.wants_sums || device.counts_at_once(self.leg, io)) {
             let now = device.advance(core.completion_clock());
             let answered = device.machine.borrow_mut().quick_done(now, self.leg, io, LATE_NS);
             match answered {
