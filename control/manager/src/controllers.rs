@@ -26,6 +26,10 @@ use crate::queue::Outcome;
 const PASSES_AT_ONCE: usize = 32;
 /// How long passes in flight may take at the shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
+/// The rest after a pass over a node's own objects, for each replica on it, and at most. They list everything on the node:
+/// written anew for each of a thousand replicas, they would cost more than all other objects together.
+const REST_PER_REPLICA: Duration = Duration::from_millis(2);
+const REST_MAX: Duration = Duration::from_secs(1);
 
 /// The controllers of all kinds.
 #[derive(Debug)]
@@ -73,6 +77,12 @@ impl Controllers {
         let span = tracing::info_span!("reconcile", id, kind = key.kind.as_str(), name = key.name);
         let begun = Instant::now();
         let result = AssertUnwindSafe(self.reconcile(&key)).catch_unwind().instrument(span.clone()).await;
+        let took = begun.elapsed();
+        if matches!(key.kind, Kind::Node | Kind::InstanceManager) {
+            let replicas = self.store.read(|observed| observed.replicas.on_node(&key.name).count());
+            tokio::time::sleep(REST_PER_REPLICA.saturating_mul(replicas.try_into().unwrap_or(u32::MAX)).min(REST_MAX))
+                .await;
+        }
         let _entered = span.enter();
         let outcome = match result {
             Ok(Ok(requeue_at)) => Outcome::Done(requeue_at.map(clock::instant)),
@@ -89,7 +99,7 @@ impl Controllers {
                 Outcome::Failed
             }
         };
-        self.store.counters.passed(key.kind, &outcome, begun.elapsed());
+        self.store.counters.passed(key.kind, &outcome, took);
         self.store.queue(key.kind).done(&key, outcome);
     }
 
