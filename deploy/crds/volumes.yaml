@@ -85,9 +85,9 @@ spec:
                 type: string
               minInSync:
                 default: 1
-                description: >-
-                  The fewest copies that must have a write before it is acknowledged. With fewer
-                  left the volume waits.
+                description: |-
+                  The fewest copies that must have a write before it is acknowledged. With fewer left the volume waits. It cannot
+                  change once the volume is made.
                 format: int32
                 maximum: 20.0
                 minimum: 1.0
@@ -965,6 +965,8 @@ spec:
           rule: >-
             self.spec.size >= oldSelf.spec.size || (has(self.status) &&
             has(self.status.config) && self.spec.size >= self.status.config.size)
+        - message: minInSync cannot change once the volume has its record (status.config.minInSync)
+          rule: "!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync"
         - message: spec.recovery.confirm must be the volume's name
           rule: "!has(self.spec.recovery) || self.spec.recovery.confirm == self.metadata.name"
     served: true

@@ -80,9 +80,9 @@ fn declare(kubectl: &Kubectl) {
     assert_eq!(nodes.len(), 2, "two copies on two nodes");
 
     assert_eq!(kubectl.run(&["apply", "-f", "-"], MANIFEST).unwrap(), "volume.addax.io/declared unchanged\n");
-    let changed = MANIFEST.replace("numberOfReplicas: 2", "numberOfReplicas: 2\n  minInSync: 2");
+    let changed = MANIFEST.replace("numberOfReplicas: 2", "numberOfReplicas: 2\n  snapshotMaxCount: 2");
     assert_eq!(kubectl.run(&["apply", "-f", "-"], &changed).unwrap(), "volume.addax.io/declared configured\n");
-    let shown = kubectl.run(&["get", "volume", "declared", "-o", "jsonpath={.spec.minInSync}"], "").unwrap();
+    let shown = kubectl.run(&["get", "volume", "declared", "-o", "jsonpath={.spec.snapshotMaxCount}"], "").unwrap();
     assert_eq!(shown, "2");
     let shrunk = MANIFEST.replace("67108864", "33554432");
     let message = kubectl.refused(&["apply", "-f", "-"], &shrunk).unwrap();

@@ -57,6 +57,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("self.metadata.name.size() <= 52 && self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name must be at most 52 lower-case letters, digits and '-', beginning and ending with a letter or digit"),
     validation = Rule::new("!has(oldSelf.status) || !has(oldSelf.status.config) || (has(self.status) && has(self.status.config))").message("status.config, once there, cannot be taken away"),
     validation = Rule::new("self.spec.size >= oldSelf.spec.size || (has(self.status) && has(self.status.config) && self.spec.size >= self.status.config.size)").message("size cannot shrink; one that the volume does not have yet (status.config.size) can be taken back"),
+    validation = Rule::new("!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync").message("minInSync cannot change once the volume has its record (status.config.minInSync)"),
     validation = Rule::new("!has(self.spec.recovery) || self.spec.recovery.confirm == self.metadata.name").message("spec.recovery.confirm must be the volume's name"),
     printcolumn(name = "State", type_ = "string", json_path = ".status.state"),
     printcolumn(name = "Robustness", type_ = "string", json_path = ".status.robustness"),
@@ -103,7 +104,8 @@ pub struct VolumeSpec {
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub allowed_hosts: Vec<String>,
 
-    /// The fewest copies that must have a write before it is acknowledged. With fewer left the volume waits.
+    /// The fewest copies that must have a write before it is acknowledged. With fewer left the volume waits. It cannot
+    /// change once the volume is made.
     #[serde(default = "default_min_in_sync")]
     #[schemars(range(min = 1, max = 20))]
     pub min_in_sync: u32,

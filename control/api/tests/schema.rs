@@ -106,7 +106,7 @@ fn every_schema_is_structural_closed_and_described() {
 }
 
 fn spec(change: Value) -> Value {
-    let mut spec = json!({"size": 1048576, "numberOfReplicas": 3, "minInSync": 1});
+    let mut spec = json!({"size": 1048576, "numberOfReplicas": 3, "minInSync": 1, "dataLocality": "disabled"});
     json_merge(&mut spec, &change);
     spec
 }
