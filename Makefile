@@ -102,7 +102,7 @@ bench-node-loss: programs build ## LOSS_VOLUMES=1000 lose a node: time until the
 	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/node_loss
 
 delta: build ## what crosses the wire when a replica of a volume of DELTA_MIB=10240 was away
-	ADDAX_DELTA_MIB=$(DELTA_MIB) ADDAX_ENGINE_BIN=$(TARGET)/release/addax-engine \
+	ADDAX_DELTA_MIB=$(DELTA_MIB) ADDAX_DELTA_AWAY_SECONDS=60 ADDAX_ENGINE_BIN=$(TARGET)/release/addax-engine \
 		$(TEST) --test delta_blocks -- --nocapture --test-threads=1
 
 soak: setup programs ## chaos on a cluster with SOAK_VOLUMES=10 under verify load for SOAK_MINUTES=30, by SOAK_SEED

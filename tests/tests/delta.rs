@@ -161,3 +161,21 @@ fn a_replica_that_was_away_gets_what_changed_from_its_engine_and_from_the_next_o
     }
     assert_eq!(a.read(20 * REGION, 1).unwrap()[8], 4);
 }
+
+#[test]
+fn rule_11_stamps_of_another_lineage_say_nothing_and_everything_is_copied() {
+    let mut bench = Bench::new();
+    // Each copy by itself, under the same numbers: their stamps are equal, and what they hold is not.
+    for (lineage, replica, byte) in [("old", "b", 1), ("new", "a", 2)] {
+        let mut record = config(1, 1, &[replica]);
+        record["lineage"] = json!(lineage);
+        bench.open(&record, 0, 0);
+        write(&mut bench.namespace("V"), 0, 4, byte);
+        bench.wait("idle", |mirror| mirror["live_regions"] == 0);
+        if replica == "a" {
+            assert_eq!(bench.rebuild_b(), SIZE);
+        }
+        bench.engine.rpc("addax_mirror_delete", json!({"name": "V"})).unwrap();
+    }
+    assert_eq!(bench.namespace("Mb").read(3 * REGION, 1).unwrap()[8], 2);
+}

@@ -3,7 +3,8 @@
 //!
 //! Both replicas are thin logical volumes on files. Bytes are counted by the mirror itself: blocks that it wrote to the
 //! replica that was away, and hashes that came from there; the source is beside the engine. `ADDAX_DELTA_MIB` is the size of
-//! the volume (`make delta` takes 10 GiB); 1/160 of it changes while the replica is away.
+//! the volume (`make delta` takes 10 GiB); 1/160 of it changes while the replica is away, which is for
+//! `ADDAX_DELTA_AWAY_SECONDS` at least.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
@@ -30,6 +31,11 @@ const TARGET: &str = "nqn.2026-11.io.addax:replica:b";
 fn size() -> u64 {
     let mib = std::env::var("ADDAX_DELTA_MIB").ok().and_then(|text| text.parse::<u64>().ok());
     mib.unwrap_or(320) << 20
+}
+
+/// The least time for which it is away.
+fn away() -> Duration {
+    Duration::from_secs(std::env::var("ADDAX_DELTA_AWAY_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
 /// Blocks that change while the replica is away.
@@ -278,6 +284,7 @@ fn what_crosses_the_wire_is_little_more_than_what_changed() {
 
     for scattered in [false, true] {
         bench.lose_b();
+        let lost = Instant::now();
         let mut places = BTreeSet::new();
         for part in 0..2 {
             let mut volume = bench.volume();
@@ -293,6 +300,7 @@ fn what_crosses_the_wire_is_little_more_than_what_changed() {
                 bench.fail_over();
             }
         }
+        std::thread::sleep(away().saturating_sub(lost.elapsed()));
         bench.bring_b();
         bench.add_b();
         bench.until_whole();
