@@ -1,7 +1,8 @@
 //! What a rebuild costs its hosts, and how fast it is without any: measured, and reported beside the goals.
 //!
 //! *How.* A volume in memory: one replica beside the engine, the other on another data plane of this machine. The second one
-//! is new at every rebuild, so all of it is copied. Hosts are `addax-perf`; runs with and without a rebuild take turns. The raw
+//! is new at every rebuild, so all of it is copied. Hosts are `addax-perf`; runs with a rebuild take turns with runs on
+//! both replicas in sync, so that writes cross the wire in both. The raw
 //! speed is that of `addax-perf` as it writes as much to the same target, with 4 MiB in flight like a rebuild.
 //!
 //! *When things fail.* An I/O error of the host is an error here; a goal that is missed is not. A rebuild that ends before
@@ -28,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(600);
 const REPLICA: &str = "nqn.2026-11.io.addax:replica:b";
 const VOLUME: &str = "nqn.2026-11.io.addax:volume:rebuilds";
 /// What a host of each run does.
-const LOAD: [&str; 10] = ["--rw", "randrw", "--mix", "70", "--bs", "4k", "--qd", "4", "--time", "3s"];
+const LOAD: [&str; 12] = ["--cores", "0x2", "--rw", "randrw", "--mix", "70", "--bs", "4k", "--qd", "4", "--time", "3s"];
 const FILL: [&str; 8] = ["--rw", "write", "--bs", "128k", "--qd", "32", "--size", "2G"];
 
 /// What was measured, each by run.
@@ -52,7 +53,9 @@ struct Scene {
 
 impl Scene {
     fn new() -> Result<Self> {
-        let (a, b) = (Engine::start(&["-m", "0x1", "-s", "256"])?, Engine::start(&["-m", "0x2", "-s", "256"])?);
+        let a = Engine::start(&["-m", "0x1", "-s", "256"])?;
+        // It shares its processor with the host: if both polled, the figure would be the kernel's time slice.
+        let b = Engine::start(&["-m", "0x2", "-s", "256", "--interrupt-mode"])?;
         for (engine, device, bytes) in [(&a, "Da", SIZE), (&a, "Ta", META), (&b, "Db", SIZE)] {
             let device = json!({"name": device, "num_blocks": bytes / BLOCK, "block_size": BLOCK});
             engine.rpc("bdev_malloc_create", device)?;
@@ -146,14 +149,12 @@ pub fn measure(runs: usize) -> Result<Figures> {
     good(Load::start(scene.volume, VOLUME, &FILL)?.finish()?)?;
     let target = SocketAddr::from(([127, 0, 0, 1], scene.port));
     for _ in 0..runs {
-        let alone = scene.load()?;
         scene.begin()?;
         let (before, started) = (scene.copied()?, Instant::now());
         let beside = scene.load()?;
         let (copied, span) = (scene.copied()? - before, started.elapsed());
         let rebuilding = scene.mirror()?["config"]["in_sync"] == json!(["a"]);
         ensure!(rebuilding, "the rebuild has ended within {span:?}, before its load");
-        figures.p99.push((alone, beside));
         figures.loaded.push(copied as f64 / span.as_secs_f64());
         scene.end()?;
 
@@ -164,6 +165,7 @@ pub fn measure(runs: usize) -> Result<Figures> {
         scene.begin()?;
         scene.until(|mirror| mirror["config"]["in_sync"] == json!(["a", "b"]))?;
         figures.idle.push((SIZE as f64 / started.elapsed().as_secs_f64(), raw));
+        figures.p99.push((scene.load()?, beside));
         scene.end()?;
     }
     Ok(figures)
