@@ -1,4 +1,4 @@
-//! What operators look at, on a cluster of real processes: settings, events and metrics.
+//! What operators look at, on a cluster of real processes: settings, events, metrics and support bundles.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{Read, Write};
@@ -6,7 +6,8 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 
 use e2e::cluster::LocalCluster;
-use serde_json::Value;
+use e2e::kubectl::Kubectl;
+use serde_json::{Value, json};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -71,4 +72,39 @@ fn settings_hold_events_tell_and_metrics_count() {
     wait_event(&cluster, "Healthy");
     let table = cluster.cli(&["events", "--warnings"]).unwrap();
     assert!(table.contains("volume/data") && !table.contains(" Normal "), "{table}");
+}
+
+/// Makes a bundle: what is missing in it, and all that it holds.
+fn bundle(cluster: &LocalCluster, name: &str) -> (Vec<String>, String) {
+    let file = cluster.dir().join(name).display().to_string();
+    let made = cluster.json(&["support-bundle", "--file", &file]).unwrap();
+    assert!(cluster.cli(&["support-bundle", "--file", &file]).is_err(), "it was overwritten");
+    let unpacked = std::process::Command::new("tar").args(["-xzOf", &file]).output().unwrap();
+    assert!(unpacked.status.success());
+    (made[0]["missing"].as_object().unwrap().keys().cloned().collect(), String::from_utf8(unpacked.stdout).unwrap())
+}
+
+#[test]
+fn a_support_bundle_holds_what_answers_and_no_secret() {
+    const KEY: &str = "00112233445566778899aabbccddeeff";
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create("data", 16).unwrap();
+    cluster.attach("data", "node-1", 60).unwrap();
+    let key = json!({"name": "k", "cipher": "AES_XTS", "key": KEY, "key2": KEY.replace('0', "1")});
+    cluster.rpc("node-1", "accel_crypto_key_create", key).unwrap();
+    if let Some(kubectl) = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap() {
+        kubectl.run(&["create", "secret", "generic", KEY, "--from-literal=k=v"], "").unwrap();
+        kubectl.run(&["annotate", "volume", "data", &format!("note={KEY}")], "").unwrap();
+    }
+    cluster.kill_node("node-3").unwrap();
+    let (missing, text) = bundle(&cluster, "up.tar.gz");
+    assert_eq!(missing, ["data-planes/node-3"]);
+    for word in ["numberOfReplicas", "holderIdentity", "live_regions", "the agent is up", "io_uring"] {
+        assert!(text.contains(word), "nothing of {word}");
+    }
+    assert!(!text.contains(KEY) && !text.contains("PRIVATE KEY") && !text.contains("client-key"));
+
+    cluster.kill_all(|_| {}).unwrap();
+    let (missing, text) = bundle(&cluster, "down.tar.gz");
+    assert!(missing.contains(&"objects".to_owned()) && text.contains("the agent is up"), "{missing:?}");
 }

@@ -4,8 +4,10 @@
 
 mod cluster;
 mod demo;
+mod doctor;
 mod output;
 mod serve;
+mod support_bundle;
 mod verbs;
 
 use std::path::PathBuf;
@@ -103,6 +105,19 @@ enum Command {
     Hugepages {
         #[command(subcommand)]
         verb: verbs::hugepages::HugepagesVerb,
+    },
+    /// Check whether this machine can be a node and attach volumes: kernel, modules, hugepages, multipath, ports, disks.
+    #[command(after_help = "Example: addax doctor --disk /dev/disk/by-id/nvme-SSD_S1\n\n\
+                            Exit code 0: nothing worse than warnings. 1: a problem was found.")]
+    Doctor(doctor::DoctorArgs),
+    /// Write one archive with objects, events, logs and the data planes' state, without secrets.
+    ///
+    /// What does not answer is named and left out. With --kubeconfig there are no logs and no data planes in it.
+    #[command(after_help = "Example: addax support-bundle --file trouble.tar.gz")]
+    SupportBundle {
+        /// A file that does not exist yet; addax-support-<time>.tar.gz unless given.
+        #[arg(long)]
+        file: Option<PathBuf>,
     },
     /// Show on this machine that a volume survives the loss of its engines, then clean up.
     #[command(after_help = "Example: addax demo")]
@@ -205,6 +220,12 @@ async fn run(cli: Cli) -> Result<()> {
             verbs::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
         }
         Command::Hugepages { verb } => verbs::hugepages::run(verb, cli.output),
+        Command::Doctor(args) => doctor::run(&args, cli.output),
+        Command::SupportBundle { file } => {
+            let layout = layout?;
+            let client = client(&layout, cli.kubeconfig.as_deref()).await;
+            support_bundle::run(client, cli.kubeconfig.is_none().then_some(&layout), file, cli.output, cli.quiet).await
+        }
         Command::Demo(args) => demo::run(args).await,
         Command::Completions { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "addax", &mut std::io::stdout());

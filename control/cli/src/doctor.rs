@@ -1,0 +1,228 @@
+//! `addax doctor`: whether this machine can hold copies, serve volumes and attach them. It changes nothing.
+//!
+//! *Flow.* Each check looks at files below a root, so that tests can lay out any machine, and gives one [`Finding`].
+//!
+//! *When things fail.* `problem` is what keeps a node from running, or a disk that was asked about from being used: exit code 1.
+//! `warning` is what only some uses need. A file that cannot be read counts as absent.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use nix::fcntl::OFlag;
+use serde::Serialize;
+
+use crate::output::{self, Format};
+
+/// The oldest kernel whose io_uring has all that the data plane uses.
+const KERNEL_MIN: [u32; 2] = [5, 19];
+/// Open files that a node of some hundred volumes needs.
+const FILES_MIN: u64 = 16_384;
+
+#[derive(Debug, Default, clap::Args)]
+pub struct DoctorArgs {
+    /// A port that a node is going to listen on; may be repeated.
+    #[arg(long = "port", value_name = "PORT", default_values_t = [4420])]
+    ports: Vec<u16>,
+    /// A block device or a file that is to become a disk; may be repeated.
+    #[arg(long = "disk", value_name = "PATH")]
+    disks: Vec<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Verdict {
+    Ok,
+    Warning,
+    Problem,
+}
+
+/// What one check says.
+#[derive(Debug, Serialize)]
+pub struct Finding {
+    check: String,
+    verdict: Verdict,
+    /// What is so, and what to do about it.
+    message: String,
+}
+
+type Said = (Verdict, String);
+
+pub fn run(args: &DoctorArgs, format: Format) -> Result<()> {
+    let findings = examine(Path::new("/"), args);
+    let row = |one: &Finding| vec![one.check.clone(), format!("{:?}", one.verdict).to_lowercase(), one.message.clone()];
+    output::print(format, &["check", "verdict", "message"], &findings, row)?;
+    let failed: Vec<&str> =
+        findings.iter().filter(|one| one.verdict == Verdict::Problem).map(|one| &*one.check).collect();
+    ensure!(failed.is_empty(), "this machine is not ready: {}", failed.join(", "));
+    Ok(())
+}
+
+/// All checks of the machine whose files are below `root`.
+pub fn examine(root: &Path, args: &DoctorArgs) -> Vec<Finding> {
+    let host = Host(root);
+    let own = [
+        ("io_uring", host.io_uring()),
+        ("open files", host.open_files()),
+        ("hugepages", host.hugepages()),
+        ("nvme-tcp", host.nvme_tcp()),
+        ("multipath", host.multipath()),
+    ];
+    let own = own.into_iter().map(|(check, said)| (check.to_owned(), said));
+    let ports = args.ports.iter().map(|number| (format!("port {number}"), port(*number)));
+    let disks = args.disks.iter().map(|path| (format!("disk {}", path.display()), disk(path)));
+    own.chain(ports).chain(disks).map(|(check, (verdict, message))| Finding { check, verdict, message }).collect()
+}
+
+struct Host<'a>(&'a Path);
+
+impl Host<'_> {
+    fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.0.join(path)).unwrap_or_default().trim().to_owned()
+    }
+
+    /// The number in that column behind a line's title.
+    fn number(&self, path: &str, title: &str, column: usize) -> Option<u64> {
+        self.read(path).lines().find_map(|line| line.strip_prefix(title)?.split_whitespace().nth(column)?.parse().ok())
+    }
+
+    fn release(&self) -> String {
+        self.read("proc/sys/kernel/osrelease")
+    }
+
+    fn io_uring(&self) -> Said {
+        let release = self.release();
+        let version = release.split(['.', '-']).take(2).map_while(|part| part.parse::<u32>().ok());
+        if version.lt(KERNEL_MIN) {
+            return (
+                Verdict::Problem,
+                format!("Linux {release}: {}.{} or newer is required", KERNEL_MIN[0], KERNEL_MIN[1]),
+            );
+        }
+        match (self.read("proc/sys/kernel/io_uring_disabled").as_str(), self.number("proc/self/status", "Seccomp:", 0))
+        {
+            ("2", _) => (Verdict::Problem, "switched off: sysctl kernel.io_uring_disabled=0".into()),
+            ("1", _) => (Verdict::Warning, "only for root and kernel.io_uring_group".into()),
+            (_, Some(2)) => (Verdict::Warning, "a seccomp filter is in force: it must allow io_uring".into()),
+            _ => (Verdict::Ok, format!("Linux {release}")),
+        }
+    }
+
+    fn open_files(&self) -> Said {
+        match self.number("proc/self/limits", "Max open files", 1) {
+            Some(most) if most < FILES_MIN => {
+                (Verdict::Warning, format!("at most {most}: many volumes need a hard limit of {FILES_MIN} or more"))
+            }
+            Some(most) => (Verdict::Ok, format!("at most {most}")),
+            None => (Verdict::Ok, "no limit is known".into()),
+        }
+    }
+
+    fn hugepages(&self) -> Said {
+        let count = |title| self.number("proc/meminfo", title, 0).unwrap_or(0);
+        match (count("HugePages_Free:"), count("HugePages_Total:")) {
+            (_, 0) => (Verdict::Ok, "none; none are needed (addax hugepages reserve)".into()),
+            (free, all) => (Verdict::Ok, format!("{free} of {all} are free")),
+        }
+    }
+
+    fn nvme_tcp(&self) -> Said {
+        let names = |list: &str| self.read(&format!("lib/modules/{}/{list}", self.release())).contains("/nvme-tcp.ko");
+        if self.0.join("sys/module/nvme_tcp").exists() || names("modules.builtin") {
+            (Verdict::Ok, "loaded".into())
+        } else if names("modules.dep") {
+            (Verdict::Warning, "not loaded: modprobe nvme-tcp, to attach volumes here".into())
+        } else {
+            (Verdict::Warning, "not in this kernel: the machine can hold and serve volumes, but not attach them".into())
+        }
+    }
+
+    fn multipath(&self) -> Said {
+        match self.read("sys/module/nvme_core/parameters/multipath").as_str() {
+            "Y" => (Verdict::Ok, "native".into()),
+            "N" => (Verdict::Warning, "off, so a mounted volume cannot move: boot with nvme_core.multipath=Y".into()),
+            _ => (Verdict::Warning, "not known: nvme_core is not loaded, or does not tell".into()),
+        }
+    }
+}
+
+fn port(number: u16) -> Said {
+    match TcpListener::bind((Ipv4Addr::UNSPECIFIED, number)) {
+        Ok(_) => (Verdict::Ok, "free".into()),
+        Err(error) => (Verdict::Warning, format!("{error}: choose another one, unless a node runs here already")),
+    }
+}
+
+fn disk(path: &Path) -> Said {
+    let flags = match fs::metadata(path).map(|found| found.file_type()) {
+        // The kernel refuses this while the device is mounted, or held by multipathd, LVM or md.
+        Ok(kind) if kind.is_block_device() => OFlag::O_DIRECT | OFlag::O_EXCL,
+        Ok(kind) if kind.is_file() => OFlag::empty(),
+        Ok(_) => return (Verdict::Problem, "a block device or a file is required".into()),
+        Err(error) => return (Verdict::Problem, error.to_string()),
+    };
+    match fs::OpenOptions::new().read(true).write(true).custom_flags(flags.bits()).open(path) {
+        Ok(_) => (Verdict::Ok, "can be opened; addax disk create looks at what it holds".into()),
+        Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
+            (Verdict::Problem, "in use: mounted, or held by multipathd, LVM, md or a data plane".into())
+        }
+        Err(error) => (Verdict::Problem, error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: [(&str, &str); 4] = [
+        ("proc/sys/kernel/osrelease", "6.1.0-9-amd64\n"),
+        ("proc/self/limits", "Max open files   1024   524288   files\n"),
+        ("lib/modules/6.1.0-9-amd64/modules.builtin", "kernel/drivers/nvme/host/nvme-tcp.ko\n"),
+        ("sys/module/nvme_core/parameters/multipath", "Y\n"),
+    ];
+
+    /// What is not well on a good machine with these files changed.
+    fn complaints(changed: &[(&str, &str)], args: &DoctorArgs) -> Vec<String> {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in GOOD.iter().chain(changed) {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let found = examine(root.path(), args).into_iter().filter(|one| one.verdict != Verdict::Ok);
+        found.map(|one| format!("{:?}: {}", one.verdict, one.message)).collect()
+    }
+
+    #[test]
+    fn each_defect_of_a_machine_is_named_with_its_remedy() {
+        let args = DoctorArgs::default();
+        assert_eq!(complaints(&[], &args), [""; 0]);
+        let as_module = [(GOOD[2].0, ""), ("lib/modules/6.1.0-9-amd64/modules.dep", "host/nvme-tcp.ko.xz:")];
+        for (changed, words) in [
+            (&[(GOOD[0].0, "5.4.0")][..], "Problem: Linux 5.4.0: 5.19 or newer"),
+            (&[("proc/sys/kernel/io_uring_disabled", "2")], "Problem: switched off"),
+            (&[("proc/self/status", "Seccomp:\t2")], "Warning: a seccomp filter"),
+            (&[(GOOD[1].0, "Max open files 1024 4096 files")], "Warning: at most 4096"),
+            (&[(GOOD[2].0, "")], "Warning: not in this kernel"),
+            (&as_module, "Warning: not loaded: modprobe"),
+            (&[(GOOD[3].0, "N")], "Warning: off"),
+        ] {
+            let said = complaints(changed, &args);
+            assert!(said[0].starts_with(words), "{said:?}");
+        }
+    }
+
+    #[test]
+    fn a_port_that_is_taken_and_a_disk_that_is_none_are_told() {
+        let (taken, file) = (TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let args = DoctorArgs {
+            ports: vec![taken.local_addr().unwrap().port()],
+            disks: vec![file.path().into(), "/dev/null".into()],
+        };
+        let said = complaints(&[], &args);
+        assert!(said[0].contains("choose another one"), "{said:?}");
+        assert_eq!(said[1..], ["Problem: a block device or a file is required"]);
+    }
+}
