@@ -330,7 +330,6 @@ impl Device {
         let (id, changed) = found;
         if changed && !self.machine.borrow().status().lost.contains(&id) {
             // A session that seems to be there is of a time that is over.
-            self.send_decided(core);
             self.reset_leg(core, id);
         }
         true
@@ -598,6 +597,7 @@ impl Device {
 
     /// Ends the session of a leg; whatever follows is told as changes of its path.
     fn reset_leg(self: &Rc<Self>, core: &Core, leg: LegId) {
+        self.send_decided(core);
         if let Some(chan) = self.data_chan(leg) {
             let sink = Rc::clone(self) as Rc<dyn IoSink>;
             chan.submit(core, Io::new(IoOp::Reset, 0, 0, Bufs::new(), sink, NO_RUN));
