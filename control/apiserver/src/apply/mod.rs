@@ -27,6 +27,29 @@ const ANCIENT: &str = "ancient-changes";
 /// Where `kubectl apply` without `--server-side` keeps its manifest.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
+/// Deepest nesting of an object. Its owners repeat it some levels further down, and the store must be able to read that again.
+const DEPTH_MAX: usize = 100;
+/// Most bytes that the paths of all its fields take in memory.
+const PATH_BYTES_MAX: usize = 64 << 20;
+
+/// Refuses an object whose owners could not be kept: a small one can have very many long paths.
+///
+/// # Errors
+/// 400, with the limits.
+pub(crate) fn check_bounds(object: &Value) -> Result<(), ApiError> {
+    fn spend(value: &Value, depth: usize, path: usize, left: usize) -> Option<usize> {
+        let left = left.checked_sub(path).filter(|_| depth <= DEPTH_MAX)?;
+        let named = value.as_object().into_iter().flatten().map(|(name, value)| (name.len(), value));
+        let mut below = named.chain(value.as_array().into_iter().flatten().map(|item| (0, item)));
+        below.try_fold(left, |left, (name, value)| spend(value, depth + 1, path + name + size_of::<String>(), left))
+    }
+    spend(object, 0, 0, PATH_BYTES_MAX).map(drop).ok_or_else(|| {
+        ApiError::bad_request(format!(
+            "the object is too deep: {DEPTH_MAX} levels, and {PATH_BYTES_MAX} bytes of paths, are allowed"
+        ))
+    })
+}
+
 /// Who owns fields.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Owner {
@@ -224,4 +247,18 @@ impl Writer<'_> {
 fn changed(before: &Fields<'_>, after: &Fields<'_>) -> Set {
     let differs = |(path, field): &(&Path, &Field<'_>)| before.get(*path).is_none_or(|old| old.leaf != field.leaf);
     after.iter().filter(differs).map(|(path, _)| path.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_that_are_very_deep_or_have_many_long_paths_are_refused() {
+        let deep = |levels| (0..levels).fold(json!(1), |inner, _| json!({ "a": inner }));
+        assert!(check_bounds(&deep(DEPTH_MAX)).is_ok() && check_bounds(&deep(DEPTH_MAX + 1)).is_err());
+        let many: Value = (0..10_000).map(|number| (number.to_string(), 1)).collect();
+        assert!(check_bounds(&json!({ "short": many })).is_ok());
+        assert!(check_bounds(&json!({ "long".repeat(10_000): many })).is_err());
+    }
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{ATTEMPTS_MAX, Api, meta};
 use crate::{
-    apply::{Owners, Writer},
+    apply::{Owners, Writer, check_bounds},
     error::{ApiError, Cause},
     patch::Patch,
     registry::{Kind, builtin},
@@ -283,8 +283,9 @@ impl Api {
         Err(ApiError::stale(kind.about(name)))
     }
 
-    /// Checks that the object is of the kind that the path says.
+    /// Checks that the object is of the kind that the path says, and within bounds.
     fn take_envelope(&self, kind: &Kind, object: Value) -> Result<Value, ApiError> {
+        check_bounds(&object)?;
         let field = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
         let (api_version, found) = (field("apiVersion"), field("kind"));
         if found.is_empty() {
