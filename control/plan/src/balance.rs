@@ -9,17 +9,22 @@
 //! that nothing moves back and forth. Copies that share data with clones stay, unless hosts wait for them.
 //!
 //! *When things fail.* A rebuild that fails is repeated with the usual waits. A replica that is no improvement any more is
-//! removed like any that is not needed.
+//! removed like any that is not needed; a hopeless one only after a while, so that the same move is not begun again at once.
 
 use addax_api::placement::{AutoBalance, DataLocality};
 use addax_api::volume::{CONDITION_LOCAL, VolumeConfig, VolumeState};
 use addax_api::{Replica, ResourceExt, condition};
+use jiff::Timestamp;
 
-use crate::action::Severity;
+use crate::action::{Action, Severity};
+use crate::observed::Tabled;
 use crate::scheduler::{Flaws, NoPlace, Place, Request, Scheduler};
 use crate::source::{self, Begin};
-use crate::volume::Pass;
+use crate::volume::{Pass, give_up_at};
 use crate::{evict, replenish, write};
+
+/// How long after a move whose rebuilds have all failed the next one may begin, in seconds.
+const AGAIN_AFTER_SECONDS: i64 = 3600;
 
 /// The node that should have a copy: where the volume is attached for hosts, if it wants that.
 pub(crate) fn local_node<'a>(pass: &Pass<'a>) -> Option<&'a str> {
@@ -101,14 +106,28 @@ pub(crate) fn incoming(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String>
         })
     };
     let mut outside = pass.replicas.iter().filter(|(name, _)| !config.is_in_sync(name));
-    outside.find(|(_, new)| replenish::may_join(pass, new) && is_better(new)).map(|(name, _)| name.clone())
+    let goes_on = |new| replenish::is_at_hand(pass, new) && abandoned_at(new).is_none_or(|due| due > pass.now);
+    outside.find(|(_, new)| goes_on(new) && is_better(new)).map(|(name, _)| name.clone())
+}
+
+/// When the move to a replica that is broken, or cannot be rebuilt, is over.
+fn abandoned_at(new: &Replica) -> Option<Timestamp> {
+    let failed = new.spec.last_failed_at.as_ref().filter(|_| replenish::is_exhausted(new));
+    give_up_at(new).or(failed.map(|at| write::after(at.0, AGAIN_AFTER_SECONDS)))
+}
+
+/// Whether a replica may stay for any time although nobody wants it: its node is down, or clones rest on it.
+fn lingers(pass: &Pass<'_>, copy: &Replica) -> bool {
+    !pass.is_node_up(&copy.spec.node_id)
+        || (copy.is_deleting() && source::keeps(pass.observed, &copy.name_any()).is_some())
 }
 
 /// Begins the move that gains most, if none is under way.
 pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
-    // What waits for a node that is down to delete it holds nothing up.
+    let due = incoming(pass, config).and_then(|name| abandoned_at(pass.replicas.get(&name)?));
+    pass.actions.extend(due.map(Action::RequeueAt));
     let is_extra = |(name, copy): (&String, &Replica)| {
-        !config.is_in_sync(name) && !pass.is_discarded(name) && pass.is_node_up(&copy.spec.node_id)
+        !config.is_in_sync(name) && !pass.is_discarded(name) && !lingers(pass, copy)
     };
     let Some(now) = Restless::of(pass, config).filter(|_| !pass.replicas.iter().any(is_extra)) else { return };
     let moves = now.movable(pass).filter_map(|old| {
@@ -128,7 +147,8 @@ fn is_being_relieved(pass: &Pass<'_>, copy: &Replica) -> bool {
     let observed = pass.observed;
     let beside = observed.replicas.on_node(&copy.spec.node_id).filter(|other| other.spec.disk_id == copy.spec.disk_id);
     beside.filter_map(|other| observed.volumes.get(&other.spec.volume_name)).any(|volume| {
-        let copies = observed.replicas.of_volume(&volume.name_any()).filter(|copy| copy.spec.failed_at.is_none());
+        let copies = observed.replicas.of_volume(&volume.name_any());
+        let copies = copies.filter(|copy| copy.spec.failed_at.is_none() && !lingers(pass, copy));
         !volume.spec.node_id.is_empty() && copies.count() > volume.spec.number_of_replicas as usize
     })
 }

@@ -31,7 +31,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let present = old.spec.tickets.values().find(|ticket| is_own(ticket));
     let node = match wanted && (has_something_to_move(pass) || can_be_mended(pass, config)) {
         true => {
-            present.map(|ticket| ticket.node_id.clone()).filter(|node| pass.is_node_up(node)).or(place(pass, config))
+            present.map(|ticket| ticket.node_id.clone()).filter(|node| can_serve(pass, node)).or(place(pass, config))
         }
         false => None,
     };
@@ -76,7 +76,12 @@ fn can_be_mended(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
 /// Where to attach: beside a copy that stays, else beside any copy.
 fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
     let copies = pass.replicas.values().filter(|copy| config.is_in_sync(&copy.name_any()));
-    let up = copies.filter(|copy| pass.is_node_up(&copy.spec.node_id));
+    let up = copies.filter(|copy| can_serve(pass, &copy.spec.node_id));
     let best = up.min_by_key(|copy| (is_evicting(pass.observed, copy), copy.name_any()));
     best.map(|copy| copy.spec.node_id.clone())
+}
+
+/// Whether the node's manager lives, and its agent answers.
+fn can_serve(pass: &Pass<'_>, node: &str) -> bool {
+    pass.is_node_up(node) && replenish::given_up_at(pass, node).is_none()
 }

@@ -7,7 +7,7 @@
 //! (see [`evict`]) is treated as if the volume lacked it already, but is removed last. A complete volume may have one copy more
 //! on its way to a better place (see [`balance`]).
 //!
-//! *Invariant.* A surplus copy that is the last one with a snapshot stays until another one has got that.
+//! *Invariant.* A replica that is the last one with a snapshot stays until another one has got that.
 //!
 //! *Copies that were set aside* by an operator (`status.discarded`) are none of this: not used, not waited for, not removed.
 //!
@@ -100,7 +100,7 @@ fn wait_for_return(pass: &Pass<'_>) -> Option<Timestamp> {
         replica.spec.failed_at.is_some()
             && !pass.is_discarded(name)
             && !replica.is_deleting()
-            && replica.spec.rebuild_retry_count < RETRIES_MAX
+            && !is_exhausted(replica)
             && given_up_at(pass, &replica.spec.node_id).is_none_or(|due| due > pass.now)
     });
     let due = write::after(pass.since(CONDITION_REDUNDANT), pass.settings.replica_replenishment_wait_seconds);
@@ -221,11 +221,20 @@ pub(crate) fn choose_rebuild(
 
 /// Whether a replica that is not in sync is worth a rebuild, now or after a wait.
 pub(crate) fn may_join(pass: &Pass<'_>, replica: &Replica) -> bool {
+    is_at_hand(pass, replica) && !is_exhausted(replica) && state_of(replica) != InstanceState::Error
+}
+
+/// Whether a replica is to stay, on a node that lives.
+pub(crate) fn is_at_hand(pass: &Pass<'_>, replica: &Replica) -> bool {
     !replica.is_deleting()
         && !pass.is_discarded(&replica.name_any())
         && !is_evicting(pass.observed, replica)
         && pass.is_node_up(&replica.spec.node_id)
-        && replica.spec.rebuild_retry_count < RETRIES_MAX
+}
+
+/// Whether its rebuild has failed as often as it may.
+pub(crate) fn is_exhausted(replica: &Replica) -> bool {
+    replica.spec.rebuild_retry_count >= RETRIES_MAX
 }
 
 enum Readiness {
@@ -287,6 +296,7 @@ fn clean_up(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: usize) {
         .iter()
         .filter(|(name, replica)| !config.names(name) && !replica.is_deleting() && !pass.is_discarded(name))
         .filter(|(name, _)| incoming.as_ref() != Some(*name))
+        .filter(|(name, _)| !chain::is_last_holder(pass.observed, pass.name, config, name))
         .map(|(name, _)| name.clone())
         .collect();
     unneeded.iter().for_each(|name| pass.delete_replica(name));

@@ -125,7 +125,7 @@ fn is_made_by(pass: &Pass<'_>, replica: &Replica) -> bool {
 }
 
 /// When a broken replica is given up.
-fn give_up_at(replica: &Replica) -> Option<Timestamp> {
+pub(crate) fn give_up_at(replica: &Replica) -> Option<Timestamp> {
     let status = replica.status.as_ref().filter(|status| status.current_state == InstanceState::Error)?;
     let ready = condition::get(&status.conditions, CONDITION_INSTANCE_READY)?;
     Some(write::after(ready.last_transition_time.0, GIVE_UP_AFTER_SECONDS))

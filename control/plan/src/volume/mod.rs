@@ -53,6 +53,7 @@ use crate::observed::{Observed, Tabled};
 use crate::{balance, offline, recurring, replenish, write};
 
 pub(crate) use attach::address_of;
+pub(crate) use create::give_up_at;
 pub(crate) use members::serving;
 pub(crate) use recovery::{held, is_purging};
 pub(crate) use revert::is_reverting_to;

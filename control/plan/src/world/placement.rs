@@ -255,3 +255,39 @@ fn nodes_that_rebuild_share_the_clusters_bandwidth_within_their_own() {
     assert!(world.watch(|world| (world.rebuilding(), limits(world))).contains(&(2, [50, 50])));
     assert_eq!(limits(&world), [80, 80]);
 }
+
+#[test]
+fn a_copy_that_is_lost_in_the_middle_of_its_move_is_kept_for_its_snapshots() {
+    let mut world = plain();
+    world.declare_on("v", &["n1"], |_| {});
+    (0..3).for_each(|_| world.want_snapshot());
+    world.attach("v", "n2");
+    world.edit_volume("v", |spec| spec.data_locality = DataLocality::BestEffort);
+    while world.holders("v").len() < 2 {
+        world.tick();
+    }
+    world.power_off("n1");
+    world.settle();
+    world.power_on("n1");
+    world.settle();
+    assert!(world.data["n1"].is_empty());
+    assert!(world.truth.snapshots.iter().all(|snapshot| snapshot.status.as_ref().unwrap().ready));
+}
+
+#[test]
+fn a_move_whose_rebuilds_have_all_failed_is_not_begun_again_for_an_hour() {
+    let mut world = plain();
+    world.choose("concurrent-replica-rebuild-per-node-limit", "0");
+    world.declare_on("v", &["n1"], |spec| spec.data_locality = DataLocality::BestEffort);
+    world.attach("v", "n2");
+    let mut new = world.truth.replicas.on_node("n2").next().unwrap().clone();
+    let failed = Some(addax_api::Time(world.now()));
+    (new.spec.rebuild_retry_count, new.spec.failed_at, new.spec.last_failed_at) = (5, failed.clone(), failed);
+    world.truth.replicas.put(Arc::new(new));
+    world.choose("concurrent-replica-rebuild-per-node-limit", "");
+    world.settle();
+    assert_eq!(world.holders("v"), ["n1"]);
+    world.second += 3600;
+    world.settle();
+    assert_eq!(world.holders("v"), ["n2"]);
+}
