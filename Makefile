@@ -51,7 +51,7 @@ instructions: ## instructions and calls per I/O against their record (ADDAX_RECO
 
 lint: ## formatting, clippy, licences and sources, generated files
 	$(CARGO) fmt --all -- --check
-	$(CARGO) clippy --workspace --all-targets -- -D warnings
+	$(CARGO) clippy --workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(TEST) --test schema
 
