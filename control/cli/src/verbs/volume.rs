@@ -447,7 +447,7 @@ pub async fn attach(
         bail!("volume {volume} is being removed");
     }
     let at = found.spec.node_id.as_str();
-    if !at.is_empty() && at != node && !is_only_rebuilt(client, volume).await? {
+    if !at.is_empty() && at != node && is_held(client, volume, TicketType::is_for_hosts).await? {
         bail!("volume {volume} is attached to {at}: move it, or detach it first, or attach it there");
     }
     let ticket = Ticket {
@@ -459,11 +459,10 @@ pub async fn attach(
     wait_served(&volumes, volume, node, limit).await
 }
 
-/// Whether the volume is attached for nothing but a rebuild, which gives way to anybody.
-async fn is_only_rebuilt(client: &Client, volume: &str) -> Result<bool> {
+/// Whether a ticket of such a type wants the volume. Those of the system's own work go by themselves.
+async fn is_held(client: &Client, volume: &str, by: fn(TicketType) -> bool) -> Result<bool> {
     let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
-    let tickets = found.map(|found| found.spec.tickets).unwrap_or_default();
-    Ok(!tickets.is_empty() && tickets.values().all(|ticket| ticket.type_ == TicketType::OfflineRebuild))
+    Ok(found.is_some_and(|found| found.spec.tickets.values().any(|ticket| by(ticket.type_))))
 }
 
 async fn require_node(client: &Client, node: &str) -> Result<()> {
@@ -568,7 +567,7 @@ pub async fn remove(client: &Client, volume: &str, limit: Duration) -> Result<()
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
     let state = found.status.as_ref().map(|s| s.state).unwrap_or_default();
     let is_attached = !found.spec.node_id.is_empty() || matches!(state, VolumeState::Attached | VolumeState::Attaching);
-    if is_attached && !is_only_rebuilt(client, volume).await? {
+    if is_attached && is_held(client, volume, |type_| type_ != TicketType::OfflineRebuild).await? {
         bail!("volume {volume} is attached to {}: detach it first", found.spec.node_id);
     }
     volumes.delete(volume, &DeleteParams::default()).await.map_err(api_error)?;
