@@ -355,7 +355,7 @@ impl SettingInfo {
 
 /// Finds a setting by name.
 pub fn find(name: &str) -> Option<&'static SettingInfo> {
-    SETTINGS.iter().find(|info| info.name == name)
+    SETTINGS.binary_search_by_key(&name, |info| info.name).ok().map(|index| &SETTINGS[index])
 }
 
 /// Checks a setting's name and value.

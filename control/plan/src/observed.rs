@@ -308,9 +308,7 @@ impl Observed {
 
     /// The settings in force.
     pub fn settings_in_force(&self) -> Settings {
-        let values: Vec<(String, &str)> =
-            self.settings.iter().map(|setting| (setting.name_any(), setting.spec.value.as_str())).collect();
-        Settings::from_values(values.iter().map(|(name, value)| (name.as_str(), *value)))
+        Settings::from_values(self.settings.entries().map(|(name, setting)| (name, setting.spec.value.as_str())))
     }
 
     /// The volume's engine.
@@ -464,6 +462,11 @@ impl<T: Tabled> Table<T> {
     /// Every object, by name.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.objects.values().map(Arc::as_ref)
+    }
+
+    /// Every object with its name.
+    pub fn entries(&self) -> impl Iterator<Item = (&str, &T)> {
+        self.objects.iter().map(|(name, object)| (name.as_str(), object.as_ref()))
     }
 
     /// Every name.

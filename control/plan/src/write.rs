@@ -12,7 +12,10 @@ use crate::action::{Action, Severity};
 use crate::observed::Tabled;
 
 /// The patches that make `old` into `new`: at most one for the spec and one for the status, in this order.
-pub(crate) fn patches<T: Tabled + Serialize>(old: &T, new: &T) -> Vec<Action> {
+pub(crate) fn patches<T: Tabled + Serialize + PartialEq>(old: &T, new: &T) -> Vec<Action> {
+    if old == new {
+        return Vec::new();
+    }
     let object = old.reference();
     let (before, after) = (parts(old), parts(new));
     let mut actions = Vec::new();

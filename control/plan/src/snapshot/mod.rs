@@ -26,6 +26,7 @@
 mod take;
 
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
 use addax_api::snapshot::{
     CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY, Holder, REASON_LOST, REASON_TAKEN,
@@ -107,12 +108,13 @@ impl<'a> Pass<'a> {
     }
 
     /// The volume's other snapshots.
-    fn siblings(&self) -> impl Iterator<Item = (&'a Snapshot, SnapshotStatus)> {
+    fn siblings(&self) -> impl Iterator<Item = (&'a Snapshot, &'a SnapshotStatus)> {
+        static NONE: LazyLock<SnapshotStatus> = LazyLock::new(SnapshotStatus::default);
         let others = self.observed.snapshots.of_volume(self.volume_name());
         let name = self.name;
         others
             .filter(move |other| other.metadata.name.as_deref() != Some(name))
-            .map(|other| (other, other.status.clone().unwrap_or_default()))
+            .map(|other| (other, status(other).unwrap_or(&NONE)))
     }
 
     /// Keeps the status of one that was taken as what replicas tell.
@@ -158,7 +160,7 @@ impl<'a> Pass<'a> {
     /// The snapshot that it grew out of, as long as there is one: the latest before it under the same head, else the one that
     /// this head began as. When that is on its way out, the one that it grew out of itself.
     fn parent(&self, own: &SnapshotStatus) -> String {
-        let kept = |(other, status): &(&Snapshot, SnapshotStatus)| !other.is_deleting() && status.is_taken();
+        let kept = |(other, status): &(&Snapshot, &SnapshotStatus)| !other.is_deleting() && status.is_taken();
         let older = self
             .siblings()
             .filter(kept)
@@ -174,7 +176,8 @@ impl<'a> Pass<'a> {
         }
         // Each step goes to a lower version, so this ends whatever the objects say.
         let mut version = own.tree_version;
-        while let Some((other, status)) = self.siblings().find(|(other, _)| other.reference().name == name) {
+        while let Some((other, status)) = self.siblings().find(|(other, _)| other.metadata.name.as_ref() == Some(&name))
+        {
             if !other.is_deleting() && status.is_taken() && status.tree_version < version {
                 return name;
             }
@@ -182,7 +185,7 @@ impl<'a> Pass<'a> {
                 break;
             }
             version = status.tree_version;
-            name = status.parent;
+            name.clone_from(&status.parent);
         }
         String::new()
     }

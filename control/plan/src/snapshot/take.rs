@@ -191,8 +191,8 @@ impl<'a> Pass<'a> {
 
     /// Whether it is this snapshot's turn, and the volume may have one more.
     fn permitted(&self, volume: &Volume) -> Result<(), Wait> {
-        let taken: Vec<SnapshotStatus> =
-            self.siblings().map(|(_, status)| status).filter(SnapshotStatus::is_taken).collect();
+        let taken: Vec<&SnapshotStatus> =
+            self.siblings().map(|(_, status)| status).filter(|status| status.is_taken()).collect();
         let count_max = match volume.spec.snapshot_max_count {
             0 => self.observed.settings_in_force().snapshot_max_count,
             own => own,
@@ -212,24 +212,25 @@ impl<'a> Pass<'a> {
             );
             return Err(wait(REASON_LIMIT_REACHED, message));
         }
-        match self.first_in_line() {
+        match self.before_in_line() {
             Some(other) => Err(wait(REASON_WAITING, format!("snapshot {other} of the volume comes first"))),
             None => Ok(()),
         }
     }
 
-    /// Another snapshot that comes before this one: one with an attempt whose outcome is open, else an older wish.
-    fn first_in_line(&self) -> Option<String> {
+    /// The snapshot just before this one: attempts whose outcome is open come first, then the older wishes. Were the first one
+    /// named, all that wait would be written anew for each that is taken.
+    fn before_in_line(&self) -> Option<String> {
         let place = |snapshot: &Snapshot, attempting: bool| {
-            (!attempting, snapshot.creation_timestamp().map(|time| time.0), snapshot.reference().name)
+            (!attempting, snapshot.creation_timestamp().map(|time| time.0), snapshot.name_any())
         };
         let own = place(self.snapshot, false);
         let waiting = self.siblings().filter(|(other, status)| {
             // Of one that is being deleted nobody asks any more, but its last call may be under way.
             !status.is_taken() && (!other.is_deleting() || status.attempt.is_some())
         });
-        let first = waiting.map(|(other, status)| place(other, status.attempt.is_some())).min()?;
-        (first < own).then_some(first.2)
+        let places = waiting.map(|(other, status)| place(other, status.attempt.is_some()));
+        places.filter(|place| *place < own).max().map(|(_, _, name)| name)
     }
 }
 
