@@ -4,7 +4,7 @@
 //! the bucket of each of its granules; a range of very many is only counted as *wide*. When no range is wide and all
 //! buckets of another one are zero, it overlaps nothing. When they are not, it may: the caller looks at the ranges.
 //!
-//! *Invariants.* Every range that was added and not removed is counted, so "alone" is never said wrongly.
+//! *Invariants.* Every range that was added and not removed is counted, so "free" is never said wrongly.
 //!
 //! *Cost.* Independent of how many ranges are live, for those of a few granules.
 
@@ -59,22 +59,13 @@ impl Crowd {
     }
 
     /// True when no live range overlaps this one, which is not live. False says nothing.
-    pub(crate) fn is_free(&self, start: u64, end: u64) -> bool {
-        self.all_are(start, end, 0)
-    }
-
-    /// True when no other live range overlaps this one, which is live. False says nothing.
-    pub(crate) fn is_alone(&self, start: u64, end: u64) -> bool {
-        self.all_are(start, end, 1)
-    }
-
     #[inline]
-    fn all_are(&self, start: u64, end: u64, count: u32) -> bool {
+    pub(crate) fn is_free(&self, start: u64, end: u64) -> bool {
         let (first, last) = self.granules(start, end);
         if self.wide > 0 || last - first >= WIDE {
-            return self.live == count;
+            return self.live == 0;
         }
-        (first..last + 1).all(|granule| self.buckets[bucket(granule)] == count)
+        (first..last + 1).all(|granule| self.buckets[bucket(granule)] == 0)
     }
 }
 
@@ -90,7 +81,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_said_to_be_alone_overlaps_nothing(
+        fn what_is_said_to_be_free_overlaps_nothing(
             ranges in proptest::collection::vec((0u64..2000, 1u64..900), 1..40),
             asked in (0u64..2000, 1u64..900),
             gone in any::<proptest::sample::Index>(),
@@ -100,9 +91,6 @@ mod tests {
             live.iter().for_each(|(start, end)| crowd.add(*start, *end));
             let (start, end) = live.swap_remove(gone.index(ranges.len()));
             let overlaps = |(s, e): &&(u64, u64)| *s < asked.0 + asked.1 && asked.0 < *e;
-            if crowd.is_alone(start, end) {
-                prop_assert!(!live.iter().any(|(s, e)| *s < end && start < *e));
-            }
             crowd.remove(start, end);
             if crowd.is_free(asked.0, asked.0 + asked.1) {
                 prop_assert_eq!(live.iter().find(overlaps), None);
@@ -113,17 +101,14 @@ mod tests {
     }
 
     #[test]
-    fn small_ranges_apart_are_alone() {
+    fn small_ranges_apart_are_free() {
         let mut crowd = Crowd::new(3);
         for at in 0..32 {
             assert!(crowd.is_free(at * 8, at * 8 + 8), "{at}");
             crowd.add(at * 8, at * 8 + 8);
         }
-        assert!((0..32).all(|at| crowd.is_alone(at * 8, at * 8 + 8)));
-        assert!(!crowd.is_free(9, 10));
-        crowd.add(4, 12);
-        assert!(!crowd.is_alone(0, 8) && !crowd.is_alone(8, 16) && crowd.is_alone(16, 24));
-        crowd.add(0, 1 << 40);
-        assert!(!crowd.is_alone(16, 24), "beside a wide one nothing is");
+        assert!(!crowd.is_free(9, 10) && crowd.is_free(256, 264));
+        crowd.add(1 << 20, 1 << 40);
+        assert!(!crowd.is_free(256, 264), "beside a wide one nothing is");
     }
 }

@@ -83,6 +83,8 @@ struct Range<T> {
     end: u64,
     held: Held,
     blockers: u32,
+    /// Another live range has overlapped it at some time.
+    met: bool,
     owner: T,
 }
 
@@ -157,16 +159,16 @@ impl<T: Copy> RangeLocks<T> {
     /// `settle` reports its owner.
     pub fn acquire(&mut self, start: u64, end: u64, kind: LockKind, owner: T) -> (LockKey, bool) {
         let held = Held::from(kind);
-        let blockers = if self.crowd.is_free(start, end) { 0 } else { self.count_blockers(start, end, held) };
+        let blockers = if self.crowd.is_free(start, end) { None } else { self.count_blockers(start, end, held) };
         let key = self.insert(start, end, held, blockers, owner);
-        (key, blockers == 0)
+        (key, blockers.is_none_or(|count| count == 0))
     }
 
     /// Takes `[start, end)`, which is free.
     #[inline]
     pub(crate) fn acquire_free(&mut self, start: u64, end: u64, kind: LockKind, owner: T) -> LockKey {
         debug_assert!(self.is_free(start, end), "it may have to wait");
-        self.insert(start, end, kind.into(), 0, owner)
+        self.insert(start, end, kind.into(), None, owner)
     }
 
     /// Whether `[start, end)` is certain to be granted at once.
@@ -178,13 +180,13 @@ impl<T: Copy> RangeLocks<T> {
 
     /// Whether it is certain that nothing waits for this live range, nor it for anything.
     #[must_use]
-    #[inline]
+    #[inline(always)]
     pub fn is_alone(&self, key: LockKey) -> bool {
-        self.position(key).is_some_and(|at| self.crowd.is_alone(self.ranges[at].start, self.ranges[at].end))
+        self.position(key).is_some_and(|at| !self.ranges[at].met)
     }
 
     #[inline(always)]
-    fn insert(&mut self, start: u64, end: u64, held: Held, blockers: u32, owner: T) -> LockKey {
+    fn insert(&mut self, start: u64, end: u64, held: Held, blockers: Option<u32>, owner: T) -> LockKey {
         let position = u32::try_from(self.ranges.len()).unwrap_or(u32::MAX);
         let slot = match self.free.pop() {
             Some(slot) => {
@@ -199,7 +201,16 @@ impl<T: Copy> RangeLocks<T> {
         let seq = self.next_seq;
         self.next_seq += 1;
         self.crowd.add(start, end);
-        self.ranges.push(Range { seq, slot, start, end, held, blockers, owner });
+        self.ranges.push(Range {
+            seq,
+            slot,
+            start,
+            end,
+            held,
+            blockers: blockers.unwrap_or(0),
+            met: blockers.is_some(),
+            owner,
+        });
         LockKey { seq, slot }
     }
 
@@ -214,17 +225,20 @@ impl<T: Copy> RangeLocks<T> {
         gone
     }
 
-    /// How many live ranges a new one must wait for. Commands that wait and let it pass wait for it from now on.
-    fn count_blockers(&mut self, start: u64, end: u64, held: Held) -> u32 {
-        let mut blockers = 0u32;
+    /// How many live ranges a new one must wait for; `None` when it overlaps none. Commands that wait and let it pass wait for
+    /// it from now on.
+    fn count_blockers(&mut self, start: u64, end: u64, held: Held) -> Option<u32> {
+        let mut blockers = None;
         for range in self.ranges.iter_mut().filter(|r| r.overlaps(start, end)) {
+            range.met = true;
+            let blockers = blockers.get_or_insert(0);
             if !self.ignore.must_wait(range.held, held) {
                 continue;
             }
             if !held.is_host() && range.held.is_host() && range.blockers > 0 {
                 range.blockers += 1; // A waiting command lets the copy pass.
             } else {
-                blockers += 1;
+                *blockers += 1;
             }
         }
         blockers
@@ -242,7 +256,7 @@ impl<T: Copy> RangeLocks<T> {
     }
 
     /// Gives back a range that is alone: nobody is granted by it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn release_alone(&mut self, key: LockKey) {
         debug_assert!(self.is_alone(key), "somebody may wait for it");
         if let Some(position) = self.position(key) {
