@@ -274,7 +274,8 @@ impl Queue {
 
     fn fill(&mut self, bytes: &mut Vec<u8>, count: usize) -> Result<()> {
         let had = bytes.len();
-        bytes.resize(count.max(had), 0);
+        // Not `resize`, which goes byte by byte in a test build.
+        bytes.append(&mut vec![0; count.saturating_sub(had)]);
         self.stream.read_exact(&mut bytes[had..])?;
         Ok(())
     }
