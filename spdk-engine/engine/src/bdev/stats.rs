@@ -10,6 +10,15 @@ use super::{IoOp, IoStatus};
 use crate::reactor::CoreId;
 use crate::reactor::driver::Nanos;
 
+/// Buckets of latencies: the first ends at about 16 µs, each next one at twice that, the last nowhere.
+pub const BUCKETS: usize = 21;
+const FIRST_BUCKET_BITS: u32 = 14;
+
+/// The upper ends of all buckets but the last.
+pub fn bucket_bounds() -> impl Iterator<Item = Nanos> {
+    (0..BUCKETS - 1).map(|bucket| 1 << FIRST_BUCKET_BITS << bucket)
+}
+
 /// Counters of one device on one core.
 #[derive(Debug, Default)]
 pub struct CoreIoStats {
@@ -23,7 +32,8 @@ pub struct CoreIoStats {
 #[derive(Debug)]
 struct OpStats {
     bytes: AtomicU64,
-    ops: AtomicU64,
+    /// How many took that long.
+    buckets: [AtomicU64; BUCKETS],
     latency_ns: AtomicU64,
     max_ns: AtomicU64,
     min_ns: AtomicU64,
@@ -35,7 +45,7 @@ impl Default for OpStats {
     fn default() -> Self {
         Self {
             bytes: AtomicU64::new(0),
-            ops: AtomicU64::new(0),
+            buckets: Default::default(),
             latency_ns: AtomicU64::new(0),
             max_ns: AtomicU64::new(0),
             min_ns: AtomicU64::new(u64::MAX),
@@ -56,7 +66,7 @@ impl OpStats {
             self.renew.store(false, Ordering::Release);
         }
         add(&self.bytes, bytes);
-        add(&self.ops, 1);
+        add(&self.buckets[((ns >> (FIRST_BUCKET_BITS - 1) | 1).ilog2() as usize).min(BUCKETS - 1)], 1);
         add(&self.latency_ns, ns);
         if ns > self.max_ns.load(Ordering::Relaxed) {
             self.max_ns.store(ns, Ordering::Relaxed);
@@ -71,7 +81,7 @@ impl OpStats {
         let renew = self.renew.load(Ordering::Acquire);
         OpCounts {
             bytes: get(&self.bytes),
-            ops: get(&self.ops),
+            ops: self.buckets.iter().map(get).sum(),
             latency_ns: get(&self.latency_ns),
             max_ns: if renew { 0 } else { get(&self.max_ns) },
             min_ns: if renew { u64::MAX } else { get(&self.min_ns) },
@@ -224,6 +234,19 @@ impl IoStats {
         self.shards().iter().map(|s| (s.core, s.counters.counts().since(s.base))).collect()
     }
 
+    /// Reads and writes since the device is there, whatever was reset: what was counted, and how many fell into each bucket.
+    #[must_use]
+    pub fn latencies(&self) -> [(OpCounts, [u64; BUCKETS]); 2] {
+        let mut sums = [(OpCounts::default(), [0; BUCKETS]); 2];
+        for shard in self.shards().iter() {
+            for ((counts, buckets), op) in sums.iter_mut().zip([&shard.counters.read, &shard.counters.write]) {
+                *counts = counts.plus(op.counts());
+                buckets.iter_mut().zip(&op.buckets).for_each(|(sum, count)| *sum += count.load(Ordering::Relaxed));
+            }
+        }
+        sums
+    }
+
     /// Starts to count anew.
     pub fn reset(&self, what: Reset) {
         for shard in self.shards().iter_mut() {
@@ -248,6 +271,15 @@ mod tests {
     use nvme_wire::Status;
 
     use super::*;
+
+    #[test]
+    fn a_latency_falls_into_the_first_bucket_that_ends_behind_it() {
+        let stats = IoStats::default();
+        for ns in bucket_bounds().flat_map(|bound| [bound - 1, bound]).chain([0, 1 << 50]) {
+            stats.of_core(CoreId(0)).book(IoOp::Read, 512, ns, IoStatus::SUCCESS);
+        }
+        assert_eq!(stats.latencies().map(|(_, buckets)| buckets), [[2; BUCKETS], [0; BUCKETS]]);
+    }
 
     #[test]
     fn cores_add_up_and_a_reset_starts_anew() {

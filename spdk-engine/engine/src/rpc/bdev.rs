@@ -22,6 +22,7 @@ const POLL_NS: u64 = 100 * NANOS_PER_MS;
 /// Adds this module's methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_get_bdevs", When::Runtime, |app, params| async move { get_bdevs(&app, params).await });
+    m.add("addax_get_latencies", When::Runtime, |app, _| async move { Ok(get_latencies(&app)) });
     m.add("bdev_get_iostat", When::Runtime, |app, params| async move { get_iostat(&app, params) });
     m.add("bdev_set_options", When::Startup, |app, params| async move {
         let options: BdevOptions = params::decode(params, params::invalid_parameters)?;
@@ -202,6 +203,17 @@ fn get_iostat(app: &App, params: Option<Value>) -> RpcResult {
         entries.iter().for_each(|e| e.stats.reset(what));
     }
     Ok(answer)
+}
+
+/// `addax_get_latencies`: histograms of the reads and writes of every device.
+fn get_latencies(app: &App) -> Value {
+    let device = |entry: &Arc<Entry>| {
+        let told = |(counts, buckets): (OpCounts, _)| json!({ "bytes": counts.bytes, "latency_ns": counts.latency_ns, "buckets": buckets });
+        let [read, write] = entry.stats.latencies().map(told);
+        json!({ "name": entry.bdev.info().name, "read": read, "write": write, "errors": entry.stats.total().errors })
+    };
+    let bdevs: Vec<Value> = app.registry().list().iter().map(device).collect();
+    json!({ "bounds_ns": crate::bdev::stats::bucket_bounds().collect::<Vec<_>>(), "bdevs": bdevs })
 }
 
 fn iostat(entry: &Entry) -> Value {
