@@ -9,7 +9,7 @@
 //! ```
 //!
 //! What it leaves out of a real API server: authorisation (a client certificate is all or nothing),
-//! admission webhooks, protobuf. Everything it serves behaves as kube-apiserver does, so that controllers and tests
+//! calls of webhooks (see [`hooks`]), protobuf. Everything it serves behaves as kube-apiserver does, so that controllers and tests
 //! can move between the two.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -19,6 +19,7 @@ pub mod discovery;
 pub mod error;
 pub mod fault;
 mod gc;
+pub mod hooks;
 pub mod http;
 pub mod jsonpath;
 pub mod openapi;

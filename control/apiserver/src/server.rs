@@ -26,6 +26,7 @@ use crate::{
     clock::Clock,
     fault::FaultHook,
     gc,
+    hooks::Hooks,
     http::{ApiService, Client, Limits},
     registry::{Registry, RegistryError},
     rest::Api,
@@ -54,6 +55,8 @@ pub struct ServerConfig {
     pub tls: Option<TlsConfig>,
     /// The kinds to serve beside the built-in ones.
     pub crds: Vec<CustomResourceDefinition>,
+    /// Admission and conversion of these kinds.
+    pub hooks: Hooks,
     /// The date.
     pub clock: Clock,
     /// Faults to inject.
@@ -71,6 +74,7 @@ impl Default for ServerConfig {
             data_file: None,
             tls: None,
             crds: Vec::new(),
+            hooks: Hooks::default(),
             clock: Clock::system(),
             faults: FaultHook::none(),
             limits: Limits::default(),
@@ -117,12 +121,12 @@ impl Embedded {
     /// # Errors
     /// See [`ServerError`]; `listen` and `tls` are not looked at.
     pub async fn start(config: &ServerConfig) -> Result<Self, ServerError> {
-        let registry = Arc::new(Registry::new(&config.crds)?);
+        let registry = Arc::new(Registry::new(&config.crds, config.hooks.convert)?);
         let store = Arc::new(match &config.data_file {
             Some(path) => Store::open(path, config.store.clone())?,
             None => Store::in_memory(config.store.clone()),
         });
-        let api = Api { registry, store, clock: config.clock.clone() };
+        let api = Api { registry, store, clock: config.clock.clone(), hooks: config.hooks };
         api.seed().await?;
         let shutdown = CancellationToken::new();
         let collector = tokio::spawn(gc::run(api.clone(), shutdown.clone()));

@@ -1,7 +1,7 @@
 //! The kinds that the server serves: those of the given CRDs and a few built-in ones.
 //!
 //! A [`Kind`] is everything the rest of the server needs to know about one resource in one version. Versions of one
-//! resource share their storage; only `apiVersion` is rewritten between them. The registry is fixed at start.
+//! resource share their storage; a hook converts between them. The registry is fixed at start.
 
 pub mod builtin;
 pub mod events;
@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{
     error::About,
+    hooks::Convert,
     jsonpath::{JsonPath, JsonPathError},
     schema::{ObjectSchema, SchemaError},
     store::Key,
@@ -91,7 +92,7 @@ pub enum Access {
 /// How a served version differs from what is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conversion {
-    /// Only in `apiVersion`.
+    /// In `apiVersion`, and as [`Kind::convert`] says.
     ApiVersion,
     /// Served as `events.k8s.io/v1`, stored as core `v1` events.
     Events,
@@ -126,6 +127,8 @@ pub struct Kind {
     pub access: Access,
     /// How objects are read and written in this version.
     pub conversion: Conversion,
+    /// To and from the stored version.
+    pub convert: Convert,
     /// `apiVersion` of stored objects.
     pub stored_api_version: String,
     /// The compiled schema.
@@ -174,7 +177,7 @@ impl Kind {
             Conversion::Events => Arc::new(events::to_events_v1(stored)),
             Conversion::ApiVersion if self.api_version() == self.stored_api_version => stored.clone(),
             Conversion::ApiVersion => {
-                let mut object = stored.as_ref().clone();
+                let mut object = (self.convert)(stored, &self.api_version()).unwrap_or_else(|| stored.as_ref().clone());
                 object["apiVersion"] = json!(self.api_version());
                 Arc::new(object)
             }
@@ -186,6 +189,7 @@ impl Kind {
         if self.conversion == Conversion::Events {
             return events::to_core_v1(&served);
         }
+        served = (self.convert)(&served, &self.stored_api_version).unwrap_or(served);
         served["apiVersion"] = json!(self.stored_api_version);
         served
     }
@@ -218,7 +222,7 @@ impl Registry {
     ///
     /// # Errors
     /// Names the CRD and the place in it that cannot be served.
-    pub fn new(crds: &[CustomResourceDefinition]) -> Result<Self, RegistryError> {
+    pub fn new(crds: &[CustomResourceDefinition], convert: Convert) -> Result<Self, RegistryError> {
         let mut registry = Self { kinds: BTreeMap::new(), groups: Vec::new(), definitions: Vec::new() };
         for kind in builtin::kinds()? {
             registry.add(kind)?;
@@ -227,7 +231,7 @@ impl Registry {
             let definition = serde_json::to_value(crd)
                 .map_err(|error| definition_error(crd.metadata.name.as_deref(), &error.to_string()))?;
             for kind in kinds_of(&definition)? {
-                registry.add(kind)?;
+                registry.add(Kind { convert, ..kind })?;
             }
             registry.definitions.push(definition);
         }
@@ -347,6 +351,7 @@ fn kind_of(crd: &str, spec: &Value, version: &Value, stored_version: &str) -> Re
         has_generation: true,
         access: Access::ReadWrite,
         conversion: Conversion::ApiVersion,
+        convert: |_, _| None,
         schema: ObjectSchema::compile(&open_api)
             .map_err(|source| RegistryError::Schema { crd: crd.to_owned(), source })?,
         open_api,

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::{ATTEMPTS_MAX, Api, ListOptions, meta};
 use crate::{
     error::{About, ApiError},
+    hooks::Review,
     registry::{Kind, builtin},
     store::{Entry, Expect, Key, StoreError},
 };
@@ -68,6 +69,7 @@ impl Api {
         for _ in 0..ATTEMPTS_MAX {
             let entry = self.entry(kind, namespace, name)?;
             check_preconditions(kind, name, &entry.value, options)?;
+            Review { api: self, old: &entry.value, new: &Value::Null, field_manager: "" }.admit()?;
             let marked = self.marked(kind, &entry, options, is_namespace);
             let gone = meta::finalizers(&marked).is_empty() && !is_namespace;
             if options.dry_run || (!gone && marked == *entry.value) {

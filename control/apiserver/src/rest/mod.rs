@@ -23,6 +23,7 @@ pub use write::{FieldValidation, Subresource, WriteOptions, Written};
 use crate::{
     clock::Clock,
     error::ApiError,
+    hooks::Hooks,
     registry::{Kind, Registry, builtin},
     store::{Entry, Expect, Store, StoreError},
 };
@@ -39,6 +40,8 @@ pub struct Api {
     pub store: Arc<Store>,
     /// The date.
     pub clock: Clock,
+    /// Admission.
+    pub hooks: Hooks,
 }
 
 impl Api {

@@ -8,6 +8,7 @@ use super::{ATTEMPTS_MAX, Api, meta};
 use crate::{
     apply::{Owners, Writer, check_bounds},
     error::{ApiError, Cause},
+    hooks::Review,
     patch::Patch,
     registry::{Kind, builtin},
     schema::{default::apply_defaults, prune::prune, validate::validate},
@@ -124,6 +125,17 @@ impl Api {
                 self.check_namespace(kind, namespace, &name)?;
             }
             let mut new = object.clone();
+            let review = Review {
+                api: self,
+                old: &Value::Null,
+                new: &kind.stored(new.clone()),
+                field_manager: options.field_manager,
+            };
+            if let Some(patch) = (self.hooks.mutate)(review) {
+                let mut completed = review.new.clone();
+                json_patch::merge(&mut completed, &patch);
+                new = kind.served(&Arc::new(completed)).as_ref().clone();
+            }
             check_object(kind, &mut new, None)?;
             applied.clone().unwrap_or_else(|| writer.update(&Value::Null, &new, None)).put(kind, &mut new);
             match self.commit_new(kind, namespace, &name, new, options).await {
@@ -144,6 +156,7 @@ impl Api {
     ) -> Result<Arc<Value>, ApiError> {
         let key = kind.key(namespace, name);
         let stored = kind.stored(object);
+        Review { api: self, old: &Value::Null, new: &stored, field_manager: options.field_manager }.admit()?;
         if options.dry_run {
             return match self.store.get(&key) {
                 Some(_) => Err(ApiError::already_exists(kind.about(name))),
@@ -268,6 +281,9 @@ impl Api {
             }
             let gone = meta::is_deleting(&new) && meta::finalizers(&new).is_empty() && !is_namespace(kind);
             let stored = kind.stored(new);
+            if part == Subresource::Main {
+                Review { api: self, old: &entry.value, new: &stored, field_manager: options.field_manager }.admit()?;
+            }
             if options.dry_run {
                 return Ok(Written { object: kind.served(&Arc::new(stored)), warnings });
             }
