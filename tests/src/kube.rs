@@ -23,10 +23,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::guest::image::cached;
 
-/// The Go module that builds the two programs.
+/// The Go module that builds the programs.
 const MODULE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/realapi");
 /// Its files, in the order in which they are hashed.
-const MODULE_FILES: &[&str] = &["go.mod", "go.sum", "etcd/main.go", "kube-apiserver/main.go"];
+const MODULE_FILES: &[&str] =
+    &["go.mod", "go.sum", "etcd/main.go", "kube-apiserver/main.go", "kube-controller-manager/main.go"];
 /// Arguments of `go build`. They are hashed too.
 const BUILD_ARGS: &[&str] = &["build", "-p", "2", "-mod=readonly", "-buildvcs=false", "-trimpath"];
 /// The module whose version the API server is to tell.
@@ -61,7 +62,7 @@ pub fn is_available() -> bool {
     found
 }
 
-/// The folder with `etcd` and `kube-apiserver`, built if they are not there. The first build takes minutes.
+/// The folder with `etcd`, `kube-apiserver` and `kube-controller-manager`, built if they are not there. The first build takes minutes.
 ///
 /// # Errors
 /// When Go is not installed or the build fails; with what it printed.
@@ -85,7 +86,7 @@ pub fn programs() -> Result<PathBuf> {
             .args(BUILD_ARGS)
             .args(["-ldflags", &linker_args, "-o"])
             .arg(folder)
-            .args(["./etcd", "./kube-apiserver"])
+            .args(["./etcd", "./kube-apiserver", "./kube-controller-manager"])
             .current_dir(MODULE)
             .env("CGO_ENABLED", "0")
             .env_remove("GOFLAGS")
@@ -116,6 +117,7 @@ fn linker_args() -> Result<String> {
 #[derive(Debug)]
 pub struct RealApi {
     // Processes come first: they end before their folder goes.
+    controllers: Option<Process>,
     apiserver: Process,
     etcd: Process,
     folder: TempDir,
@@ -146,9 +148,26 @@ impl RealApi {
         let [client, peer, secure] = free_ports()?;
         let etcd = spawn_etcd(&programs.join("etcd"), folder.path(), client, peer)?;
         let apiserver = spawn_apiserver(&programs.join("kube-apiserver"), folder.path(), client, secure)?;
-        let api = Self { apiserver, etcd, folder, server: format!("https://127.0.0.1:{secure}") };
+        let api = Self { controllers: None, apiserver, etcd, folder, server: format!("https://127.0.0.1:{secure}") };
         fs::write(api.kubeconfig(), api.kubeconfig_text())?;
         Ok(api)
+    }
+
+    /// Starts kube-controller-manager, with its garbage collector and its controllers of namespaces and disruption budgets. It is
+    /// slow to notice new kinds: install them first.
+    ///
+    /// # Errors
+    /// When it cannot be started.
+    pub fn start_controllers(&mut self) -> Result<()> {
+        let mut command = Command::new(programs()?.join("kube-controller-manager"));
+        command.arg("--kubeconfig").arg(self.kubeconfig());
+        command.args([
+            "--controllers=garbagecollector,namespace,disruption,pv-protection",
+            "--leader-elect=false",
+            "--secure-port=0",
+        ]);
+        self.controllers = Some(Process::spawn("kube-controller-manager", command, self.folder.path())?);
+        Ok(())
     }
 
     async fn wait_until_ready(&mut self) -> Result<()> {
