@@ -76,6 +76,8 @@ async fn objects_are_created_read_changed_and_deleted() {
     let stale = refusal(api.replace("a", &PostParams::default(), &changed).await);
     assert_eq!((stale.code, stale.reason.as_str()), (409, "Conflict"));
     changed.metadata.resource_version = None;
+    assert_eq!(refusal(api.replace("a", &PostParams::default(), &changed).await).code, 422);
+    changed.metadata.resource_version = replaced.resource_version();
     let same = api.replace("a", &PostParams::default(), &changed).await.unwrap();
     assert_eq!(same.resource_version(), replaced.resource_version(), "a write that changes nothing commits nothing");
 

@@ -148,8 +148,7 @@ pub fn built_in() -> Vec<Step> {
         Step::good("lease", Call::new("POST", LEASES, JSON, &lease(held.clone()))),
         Step::bad("lease again", Call::new("POST", LEASES, JSON, &lease(held.clone()))),
         Step::bad("lease from an old view", Call::new("PUT", format!("{LEASES}/l"), JSON, &stale(lease(held.clone())))),
-        Step::bad("lease from no view", Call::new("PUT", format!("{LEASES}/l"), JSON, &lease(held)))
-            .differs("accepted: it replaces whatever is there"),
+        Step::bad("lease from no view", Call::new("PUT", format!("{LEASES}/l"), JSON, &lease(held))),
         Step::good(
             "lease renewed",
             Call::new(

@@ -232,8 +232,7 @@ pub fn changes() -> Vec<Step> {
         Step::bad("a stale replacement", put(Some("1"), json!({"size": 16 * MIB}))),
         Step::bad("a replacement with no number for its version", put(Some("x"), json!({"size": 16 * MIB})))
             .differs("409, not 500"),
-        Step::bad("a replacement without a version", put(None, json!({"size": 16 * MIB})))
-            .differs("accepted: it replaces whatever is there"),
+        Step::bad("a replacement without a version", put(None, json!({"size": 16 * MIB}))),
         Step::good("deletion", Call::new("DELETE", path("volumes") + "/" + name, JSON, &json!({}))),
         Step::bad("deletion again", Call::new("DELETE", path("volumes") + "/" + name, JSON, &json!({}))),
     ]

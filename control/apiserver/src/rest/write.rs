@@ -185,7 +185,16 @@ impl Api {
     ) -> Result<Written, ApiError> {
         let object = self.take_envelope(kind, object)?;
         check_identity(kind, &object, namespace, name)?;
-        self.modify(kind, namespace, name, part, options, |_| Ok((object.clone(), None))).await
+        // As in Kubernetes, only the kinds of the core group may be replaced unseen.
+        let unseen = !kind.group.is_empty() && meta::text(&object, "resourceVersion").is_empty();
+        self.modify(kind, namespace, name, part, options, |_| {
+            if unseen {
+                let cause = Cause::invalid("metadata.resourceVersion", &json!(0), "must be specified for an update");
+                return Err(ApiError::invalid(kind.about_kind(name), vec![cause]));
+            }
+            Ok((object.clone(), None))
+        })
+        .await
     }
 
     /// Patches an object, or its status.

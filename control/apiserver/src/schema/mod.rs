@@ -191,7 +191,9 @@ impl Schema {
         let flag = |name: &str| map.get(name).and_then(Value::as_bool).unwrap_or(false);
         let count = |name: &str| map.get(name).and_then(Value::as_u64);
         let bound = |name: &str, exclusive: &str| {
-            map.get(name).and_then(Value::as_number).map(|number| (number.clone(), flag(exclusive)))
+            // Bounds are floats in a CRD, and messages say 1, not 1.0.
+            let text = map.get(name)?.as_number()?.to_string();
+            Some((text.trim_end_matches(".0").parse().ok()?, flag(exclusive)))
         };
         let below = |name: &str| compile_list(map, name, path, depth);
         Ok(Self {
