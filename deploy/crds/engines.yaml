@@ -57,10 +57,11 @@ spec:
                 - stopped
                 type: string
               image:
-                description: >-
-                  Image or version of the data plane that should serve it; empty for the node's
-                  own.
+                description: The EngineImage of that process; empty for the node's.
                 type: string
+              isolated:
+                description: Whether it has a process of its own.
+                type: boolean
               nodeID:
                 description: "The node it runs on. An engine does not move: the volume is detached and another engine made."
                 maxLength: 253
@@ -216,6 +217,14 @@ spec:
                 format: int64
                 minimum: 0.0
                 type: integer
+              image:
+                description: >-
+                  The EngineImage of the process that it runs in; empty for the program that was
+                  installed with the agent.
+                type: string
+              imageError:
+                description: Why the image that is wanted does not run.
+                type: string
               instanceManagerName:
                 description: The instance manager that runs it.
                 type: string

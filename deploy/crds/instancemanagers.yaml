@@ -35,9 +35,6 @@ spec:
           spec:
             description: What the instance manager should be.
             properties:
-              image:
-                description: Image or version of the agent and its data plane; empty for what is installed.
-                type: string
               nodeID:
                 description: The node it serves.
                 maxLength: 253
@@ -117,6 +114,24 @@ spec:
                   Identity of the running data-plane process; another one means that it was
                   started again.
                 type: string
+              image:
+                description: >-
+                  The last EngineImage that has stayed up as the data plane; empty for the
+                  program that was installed with the agent.
+                type: string
+              images:
+                additionalProperties:
+                  description: An EngineImage on a node.
+                  properties:
+                    message:
+                      description: Why the node does not have it.
+                      type: string
+                    version:
+                      description: What the program says that it is; empty when the node does not have it.
+                      type: string
+                  type: object
+                description: The EngineImages that the node has, or cannot get.
+                type: object
               instances:
                 additionalProperties:
                   description: Something that an agent runs.
@@ -151,6 +166,9 @@ spec:
                 type: object
               ownerID:
                 description: The node whose manager acts on this object.
+                type: string
+              version:
+                description: Version of the agent.
                 type: string
             type: object
         required:

@@ -340,8 +340,30 @@ spec:
                 description: What is known of each disk.
                 maxProperties: 128
                 type: object
+              kubernetes:
+                description: What Kubernetes says of the node; absent when it never had one of this name.
+                nullable: true
+                properties:
+                  cordoned:
+                    description: "Whether it is cordoned: it gets no new copies."
+                    type: boolean
+                  gone:
+                    description: Whether it was there and has been deleted.
+                    type: boolean
+                  zone:
+                    description: >-
+                      Its label `topology.kubernetes.io/zone`, which holds unless `spec.zone` is
+                      given.
+                    type: string
+                type: object
+              metricsAddress:
+                description: "`ip:port` of the manager's metrics."
+                type: string
               ownerID:
                 description: The node whose manager acts on this object.
+                type: string
+              version:
+                description: Version of the manager.
                 type: string
             type: object
         required:

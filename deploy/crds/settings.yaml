@@ -57,6 +57,11 @@ spec:
                 default: false
                 description: Whether the chosen value is in effect everywhere.
                 type: boolean
+              fromConfigMap:
+                description: >-
+                  What the ConfigMap `addax-settings` said last. It is chosen when it changes; a
+                  later choice by hand holds until then.
+                type: string
               message:
                 description: Why it is not, or what it waits for.
                 type: string
@@ -81,12 +86,61 @@ spec:
             !has(self.spec.value) || self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$')
             && int(self.spec.value) >= 0 && int(self.spec.value) <= 100)
         - message: >-
+            default-engine-image must be a name of at most 63 lower-case letters, digits,
+            '-' and '.', or empty for the default
+          rule: >-
+            self.metadata.name != 'default-engine-image' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value.matches('^[-.a-z0-9]{1,63}$')
+        - message: >-
             default-replica-count must be a whole number from 1 to 20, or empty for the
             default
           rule: >-
             self.metadata.name != 'default-replica-count' || !has(self.spec.value) ||
             self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
             int(self.spec.value) >= 1 && int(self.spec.value) <= 20)
+        - message: engine-isolation must be one of node, volume, or empty for the default
+          rule: >-
+            self.metadata.name != 'engine-isolation' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value in ['node', 'volume']
+        - message: >-
+            engine-upgrade-wait-seconds must be a whole number from 0 to 604800, or empty
+            for the default
+          rule: >-
+            self.metadata.name != 'engine-upgrade-wait-seconds' || !has(self.spec.value) ||
+            self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
+            int(self.spec.value) >= 0 && int(self.spec.value) <= 604800)
+        - message: node-down-out-of-service-taint must be true or false, or empty for the default
+          rule: >-
+            self.metadata.name != 'node-down-out-of-service-taint' || !has(self.spec.value)
+            || self.spec.value == '' || self.spec.value in ['true', 'false']
+        - message: >-
+            node-down-pod-deletion-policy must be one of do-nothing, statefulset,
+            deployment, both, or empty for the default
+          rule: >-
+            self.metadata.name != 'node-down-pod-deletion-policy' || !has(self.spec.value)
+            || self.spec.value == '' || self.spec.value in ['do-nothing', 'statefulset',
+            'deployment', 'both']
+        - message: >-
+            node-down-wait-seconds must be a whole number from 0 to 3600, or empty for the
+            default
+          rule: >-
+            self.metadata.name != 'node-down-wait-seconds' || !has(self.spec.value) ||
+            self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
+            int(self.spec.value) >= 0 && int(self.spec.value) <= 3600)
+        - message: >-
+            node-drain-policy must be one of block-if-last-copy, evict-last-copy,
+            evict-all, always-allow, or empty for the default
+          rule: >-
+            self.metadata.name != 'node-drain-policy' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value in ['block-if-last-copy', 'evict-last-copy',
+            'evict-all', 'always-allow']
+        - message: >-
+            node-drain-timeout-seconds must be a whole number from 1 to 604800, or empty
+            for the default
+          rule: >-
+            self.metadata.name != 'node-drain-timeout-seconds' || !has(self.spec.value) ||
+            self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
+            int(self.spec.value) >= 1 && int(self.spec.value) <= 604800)
         - message: >-
             node-lease-duration-seconds must be a whole number from 2 to 600, or empty for
             the default
@@ -105,6 +159,17 @@ spec:
           rule: >-
             self.metadata.name != 'offline-replica-rebuilding' || !has(self.spec.value) ||
             self.spec.value == '' || self.spec.value in ['true', 'false']
+        - message: orphan-auto-deletion must be true or false, or empty for the default
+          rule: >-
+            self.metadata.name != 'orphan-auto-deletion' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value in ['true', 'false']
+        - message: >-
+            orphan-auto-deletion-grace-seconds must be a whole number from 0 to 2592000, or
+            empty for the default
+          rule: >-
+            self.metadata.name != 'orphan-auto-deletion-grace-seconds' ||
+            !has(self.spec.value) || self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
+            int(self.spec.value) >= 0 && int(self.spec.value) <= 2592000)
         - message: >-
             rebuild-bandwidth-cluster-limit must be a whole number from 0 to 1000000, or
             empty for the default

@@ -76,12 +76,25 @@ spec:
                   type: string
                 maxItems: 64
                 type: array
+              engineImage:
+                description: |-
+                  The EngineImage of its engine, which then has a process of its own; empty for the node's. An engine that has such
+                  a process changes over while it serves.
+                maxLength: 63
+                type: string
               frontend:
                 default: nvmf
                 description: How hosts reach the volume.
                 enum:
                 - nvmf
                 - none
+                type: string
+              isolation:
+                description: Which process the engine of a volume runs in.
+                enum:
+                - node
+                - volume
+                nullable: true
                 type: string
               minInSync:
                 default: 1
@@ -265,6 +278,12 @@ spec:
                 required:
                 - snapshot
                 type: object
+              trim:
+                description: |-
+                  Have its mounted file systems give back what they do not use, once: any text that was not here before. `status.trim`
+                  answers under it.
+                maxLength: 64
+                type: string
               verify:
                 description: >-
                   Compare all copies with their checksums, once. `status.integrity.verify`
@@ -299,6 +318,8 @@ spec:
             x-kubernetes-validations:
             - message: minInSync must not be above numberOfReplicas
               rule: self.minInSync <= self.numberOfReplicas
+            - message: "engineImage needs a process for the volume alone: isolation cannot be node"
+              rule: "!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'"
             - message: "dataLocality strict-local needs numberOfReplicas: 1"
               rule: self.dataLocality != 'strict-local' || self.numberOfReplicas == 1
             - message: "source cannot change: it is what the volume began as"
@@ -654,6 +675,23 @@ spec:
                     maxItems: 20
                     type: array
                 type: object
+              kubernetes:
+                description: Who uses it in Kubernetes.
+                nullable: true
+                properties:
+                  claim:
+                    description: The PersistentVolumeClaim, as `namespace/name`.
+                    type: string
+                  persistentVolume:
+                    description: The PersistentVolume.
+                    type: string
+                  pods:
+                    description: The pods that use the claim on the node where the volume is attached.
+                    items:
+                      type: string
+                    maxItems: 32
+                    type: array
+                type: object
               ownerID:
                 description: The node whose manager acts on this object.
                 type: string
@@ -940,6 +978,26 @@ spec:
                 - detaching
                 - deleting
                 type: string
+              trim:
+                description: The latest trim that is over.
+                nullable: true
+                properties:
+                  bytes:
+                    description: >-
+                      Bytes that the file systems have given back; what snapshots hold of them stays
+                      on the disks.
+                    format: int64
+                    type: integer
+                  error:
+                    description: Why it has failed.
+                    type: string
+                  id:
+                    description: The `spec.trim` that it answers.
+                    type: string
+                  skipped:
+                    description: Why there was nothing to trim.
+                    type: string
+                type: object
             type: object
             x-kubernetes-validations:
             - message: config, once there, cannot be taken away

@@ -76,7 +76,10 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub write_through: bool,
 
-    /// Image or version of the data plane that should serve it; empty for the node's own.
+    /// Whether it has a process of its own.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub isolated: bool,
+    /// The EngineImage of that process; empty for the node's.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image: String,
 }
@@ -101,6 +104,12 @@ pub struct EngineStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Address>,
 
+    /// The EngineImage of the process that it runs in; empty for the program that was installed with the agent.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub image: String,
+    /// Why the image that is wanted does not run.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub image_error: String,
     /// The epoch under which it serves.
     #[serde(default, skip_serializing_if = "is_default")]
     pub epoch: u64,

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::condition::Condition;
 use crate::types::{InstanceState, is_default};
 
+/// Condition: whether the data plane runs the image that the setting `default-engine-image` names, or what that waits for.
+pub const CONDITION_CURRENT: &str = "Current";
+
 /// What the instance manager should be.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
@@ -34,10 +37,6 @@ pub struct InstanceManagerSpec {
     #[schemars(length(min = 1, max = 253))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("nodeID cannot change"))]
     pub node_id: String,
-
-    /// Image or version of the agent and its data plane; empty for what is installed.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub image: String,
 }
 
 /// What the instance manager is.
@@ -68,6 +67,15 @@ pub struct InstanceManagerStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub data_plane: String,
 
+    /// The last EngineImage that has stayed up as the data plane; empty for the program that was installed with the agent.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub image: String,
+    /// The EngineImages that the node has, or cannot get.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<String, ImageStatus>,
+    /// Version of the agent.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub version: String,
     /// Version of the agent's interface.
     #[serde(default, skip_serializing_if = "is_default")]
     pub api_version: u32,
@@ -103,4 +111,16 @@ pub enum InstanceKind {
     Replica,
     /// The writer of a volume.
     Engine,
+}
+
+/// An EngineImage on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ImageStatus {
+    /// What the program says that it is; empty when the node does not have it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub version: String,
+    /// Why the node does not have it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
 }

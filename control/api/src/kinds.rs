@@ -5,7 +5,10 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 use kube::CustomResourceExt;
 
-use crate::{Engine, InstanceManager, Node, RecurringJob, Replica, Setting, Snapshot, Volume, VolumeAttachment};
+use crate::{
+    Engine, EngineImage, InstanceManager, Node, Orphan, RecurringJob, Replica, Setting, Snapshot, SupportBundle,
+    Volume, VolumeAttachment, conversion,
+};
 
 /// The names of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,12 +24,15 @@ pub struct KindInfo {
 /// Every kind of the API.
 pub const KINDS: &[KindInfo] = &[
     KindInfo { kind: "Engine", plural: "engines", short_name: "axe" },
+    KindInfo { kind: "EngineImage", plural: "engineimages", short_name: "axei" },
     KindInfo { kind: "InstanceManager", plural: "instancemanagers", short_name: "axim" },
     KindInfo { kind: "Node", plural: "nodes", short_name: "axn" },
+    KindInfo { kind: "Orphan", plural: "orphans", short_name: "axo" },
     KindInfo { kind: "RecurringJob", plural: "recurringjobs", short_name: "axrj" },
     KindInfo { kind: "Replica", plural: "replicas", short_name: "axr" },
     KindInfo { kind: "Setting", plural: "settings", short_name: "axset" },
     KindInfo { kind: "Snapshot", plural: "snapshots", short_name: "axsnap" },
+    KindInfo { kind: "SupportBundle", plural: "supportbundles", short_name: "axsb" },
     KindInfo { kind: "Volume", plural: "volumes", short_name: "axv" },
     KindInfo { kind: "VolumeAttachment", plural: "volumeattachments", short_name: "axva" },
 ];
@@ -36,12 +42,15 @@ pub const KINDS: &[KindInfo] = &[
 pub fn crds() -> Vec<CustomResourceDefinition> {
     let mut crds = vec![
         Engine::crd(),
+        EngineImage::crd(),
         InstanceManager::crd(),
         Node::crd(),
+        Orphan::crd(),
         RecurringJob::crd(),
         Replica::crd(),
         Setting::crd(),
         Snapshot::crd(),
+        SupportBundle::crd(),
         Volume::crd(),
         VolumeAttachment::crd(),
     ];
@@ -50,6 +59,7 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
         let schema = schema.open_api_v3_schema.get_or_insert_default();
         schema.x_kubernetes_validations.get_or_insert_default().extend(crate::setting::rules());
     }
+    crds.iter_mut().filter(|crd| crd.spec.names.kind == "RecurringJob").for_each(conversion::serve_preview);
     for version in crds.iter_mut().flat_map(|crd| &mut crd.spec.versions) {
         let schema = version.schema.as_mut().and_then(|schema| schema.open_api_v3_schema.as_mut());
         if let Some(schema) = schema {

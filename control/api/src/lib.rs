@@ -17,13 +17,17 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod condition;
+pub mod conversion;
 pub mod engine;
+pub mod engine_image;
 pub mod instance_manager;
 pub mod integrity;
 pub mod kinds;
+pub mod kubernetes;
 pub mod name;
 pub mod node;
 pub mod nqn;
+pub mod orphan;
 pub mod placement;
 pub mod recovery;
 pub mod recurring_job;
@@ -31,21 +35,25 @@ pub mod replica;
 pub mod revert;
 pub mod setting;
 pub mod snapshot;
+pub mod support_bundle;
 pub mod types;
 pub mod volume;
 pub mod volume_attachment;
 
 pub use condition::{Condition, ConditionStatus};
 pub use engine::{Engine, EngineSpec, EngineStatus};
+pub use engine_image::{EngineImage, EngineImageSpec};
 pub use instance_manager::{InstanceManager, InstanceManagerSpec, InstanceManagerStatus};
 pub use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 pub use kinds::{KINDS, KindInfo, crds};
 pub use kube::{Resource, ResourceExt, core::ObjectMeta};
 pub use node::{Node, NodeSpec, NodeStatus};
+pub use orphan::{Orphan, OrphanSpec};
 pub use recurring_job::{RecurringJob, RecurringJobSpec, RecurringJobStatus};
 pub use replica::{Replica, ReplicaSpec, ReplicaStatus};
 pub use setting::{Setting, SettingSpec, SettingStatus};
 pub use snapshot::{Snapshot, SnapshotSpec, SnapshotStatus};
+pub use support_bundle::{SupportBundle, SupportBundleSpec};
 pub use types::{Address, DesiredState, InstanceState, ReplicaAddress};
 pub use volume::{Volume, VolumeConfig, VolumeSpec, VolumeStatus};
 pub use volume_attachment::{VolumeAttachment, VolumeAttachmentSpec, VolumeAttachmentStatus};

@@ -82,7 +82,10 @@ pub fn validate_volume_name(value: &str) -> Result<(), NameError> {
 /// # Errors
 /// Says the value and what is allowed.
 pub fn validate_node_name(value: &str) -> Result<(), NameError> {
-    validate_label("node name", value, MAX_LABEL)
+    // Kubernetes' nodes may have names with dots; as the value of a label it is no longer than one.
+    let is_dotted =
+        value.len() <= MAX_LABEL && value.split('.').all(|part| validate_label("", part, MAX_LABEL).is_ok());
+    if is_dotted { Ok(()) } else { validate_label("node name", value, MAX_LABEL) }
 }
 
 /// The name of the volume's engine object.

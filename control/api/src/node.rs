@@ -7,10 +7,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::condition::Condition;
+use crate::kubernetes::KubernetesNode;
 use crate::types::is_default;
 
 /// Condition: whether the node's manager and agent are alive.
 pub const CONDITION_READY: &str = "Ready";
+/// Condition of a cordoned node: whether its drain may go on, or what that waits for.
+pub const CONDITION_DRAINABLE: &str = "Drainable";
 /// Bytes of a block that a disk needs to hold copies.
 pub const BLOCK_SIZE: u32 = 4096;
 /// Condition: whether new copies may be placed (on a node, or on a disk).
@@ -73,6 +76,23 @@ pub struct NodeSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
     pub tags: Vec<String>,
+}
+
+impl Node {
+    /// What Kubernetes says of it.
+    pub fn kubernetes(&self) -> Option<&KubernetesNode> {
+        self.status.as_ref()?.kubernetes.as_ref()
+    }
+
+    /// Whether it is cordoned in Kubernetes.
+    pub fn is_cordoned(&self) -> bool {
+        self.kubernetes().is_some_and(|node| node.cordoned)
+    }
+
+    /// Its zone: by its spec, else by Kubernetes; empty when it has none.
+    pub fn zone(&self) -> &str {
+        self.kubernetes().filter(|_| self.spec.zone.is_empty()).map_or(&self.spec.zone, |node| &node.zone)
+    }
 }
 
 impl Default for NodeSpec {
@@ -248,6 +268,15 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub agent_address: String,
 
+    /// `ip:port` of the manager's metrics.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub metrics_address: String,
+    /// Version of the manager.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub version: String,
+    /// What Kubernetes says of the node; absent when it never had one of this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<KubernetesNode>,
     /// Facts about the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]

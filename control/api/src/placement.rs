@@ -37,9 +37,20 @@ impl DataLocality {
 impl AutoBalance {
     /// The words that the API uses.
     pub const WORDS: &[&str] = &["disabled", "least-effort", "best-effort"];
+}
 
-    /// What one of [`Self::WORDS`] means.
-    pub fn of(word: &str) -> Option<Self> {
-        serde_json::from_value(word.into()).ok()
-    }
+/// Which process the engine of a volume runs in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Isolation {
+    /// The one of its node, with the node's disks and other volumes.
+    #[default]
+    Node,
+    /// One of its own, at a port of its own.
+    Volume,
+}
+
+impl Isolation {
+    /// The words that the API uses.
+    pub const WORDS: &[&str] = &["node", "volume"];
 }

@@ -56,8 +56,9 @@ pub const CONDITION_SCHEDULED: &str = "Scheduled";
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[x_kube(
-    validation = Rule::new("self.task == 'snapshot-cleanup' || (has(self.retain) && self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)").message("retain or retainSeconds must be given with this task: it says which snapshots stay"),
-    validation = Rule::new("self.task != 'snapshot-cleanup' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds mean nothing to snapshot-cleanup, which deletes only what nobody keeps any more")
+    validation = Rule::new("self.task in ['snapshot-cleanup', 'filesystem-trim'] || (has(self.retain) && self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)").message("retain or retainSeconds must be given with this task: it says which snapshots stay"),
+    validation = Rule::new("self.task != 'snapshot-cleanup' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds mean nothing to snapshot-cleanup, which deletes only what nobody keeps any more"),
+    validation = Rule::new("self.task != 'filesystem-trim' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds mean nothing to filesystem-trim, which deletes no snapshots")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RecurringJobSpec {
@@ -155,6 +156,8 @@ pub enum Task {
     SnapshotCleanup,
     /// Delete all snapshots of the volume that are not to stay, whoever took them.
     SnapshotDelete,
+    /// Have the file systems of the volume give back what they do not use, if they are mounted where it is attached.
+    FilesystemTrim,
 }
 
 impl Task {
@@ -164,6 +167,7 @@ impl Task {
             Self::Snapshot => "snapshot",
             Self::SnapshotCleanup => "snapshot-cleanup",
             Self::SnapshotDelete => "snapshot-delete",
+            Self::FilesystemTrim => "filesystem-trim",
         }
     }
 }

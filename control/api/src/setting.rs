@@ -10,7 +10,8 @@ use kube::{CustomResource, KubeSchema};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::placement::AutoBalance;
+use crate::kubernetes::{DrainPolicy, PodDeletionPolicy};
+use crate::placement::{AutoBalance, Isolation};
 
 /// A value that holds for the whole cluster.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -56,6 +57,9 @@ pub struct SettingStatus {
     #[serde(default)]
     pub applied: bool,
 
+    /// What the ConfigMap `addax-settings` said last. It is chosen when it changes; a later choice by hand holds until then.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub from_config_map: String,
     /// Why it is not, or what it waits for.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
@@ -66,6 +70,8 @@ pub struct SettingStatus {
 pub enum SettingType {
     /// `true` or `false`.
     Bool,
+    /// The name of an object.
+    Name,
     /// One of these words.
     Word(&'static [&'static str]),
     /// A whole number from `min` to `max`.
@@ -128,6 +134,26 @@ pub const REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE: &str = "replica-auto-ba
 pub const REPLICA_DISK_SOFT_ANTI_AFFINITY: &str = "replica-disk-soft-anti-affinity";
 /// Whether copies of a volume may share a zone by default.
 pub const REPLICA_ZONE_SOFT_ANTI_AFFINITY: &str = "replica-zone-soft-anti-affinity";
+/// Which EngineImage the nodes run.
+pub const DEFAULT_ENGINE_IMAGE: &str = "default-engine-image";
+/// Which process engines run in.
+pub const ENGINE_ISOLATION: &str = "engine-isolation";
+/// Whether lost nodes are tainted.
+pub const NODE_DOWN_OUT_OF_SERVICE_TAINT: &str = "node-down-out-of-service-taint";
+/// Which pods of lost nodes are deleted.
+pub const NODE_DOWN_POD_DELETION_POLICY: &str = "node-down-pod-deletion-policy";
+/// When a node counts as lost.
+pub const NODE_DOWN_WAIT_SECONDS: &str = "node-down-wait-seconds";
+/// What a drain waits for.
+pub const NODE_DRAIN_POLICY: &str = "node-drain-policy";
+/// How long a drain waits.
+pub const NODE_DRAIN_TIMEOUT_SECONDS: &str = "node-drain-timeout-seconds";
+/// Whether orphans go by themselves.
+pub const ORPHAN_AUTO_DELETION: &str = "orphan-auto-deletion";
+/// How long orphans stay.
+pub const ORPHAN_AUTO_DELETION_GRACE_SECONDS: &str = "orphan-auto-deletion-grace-seconds";
+/// How long a node waits for volumes.
+pub const ENGINE_UPGRADE_WAIT_SECONDS: &str = "engine-upgrade-wait-seconds";
 
 /// Every setting that exists, by name.
 pub const SETTINGS: &[SettingInfo] = &[
@@ -138,10 +164,58 @@ pub const SETTINGS: &[SettingInfo] = &[
         doc: "How many rebuilds one node receives at once; 0 stops all rebuilds.",
     },
     SettingInfo {
+        name: DEFAULT_ENGINE_IMAGE,
+        type_: SettingType::Name,
+        default: "",
+        doc: "The EngineImage that nodes change over to, one after the other, under I/O; empty for the installed program.",
+    },
+    SettingInfo {
         name: DEFAULT_REPLICA_COUNT,
         type_: SettingType::Integer { min: 1, max: 20 },
         default: "3",
         doc: "How many copies `addax volume create` makes without `--replicas`.",
+    },
+    SettingInfo {
+        name: ENGINE_ISOLATION,
+        type_: SettingType::Word(Isolation::WORDS),
+        default: "node",
+        doc: "Whether engines share their node's process or have one each, from a volume's next attachment on.",
+    },
+    SettingInfo {
+        name: ENGINE_UPGRADE_WAIT_SECONDS,
+        type_: SettingType::Integer { min: 0, max: 604_800 },
+        default: "600",
+        doc: "Seconds that a node whose turn it is to change its engine image waits for volumes that are being opened or mended.",
+    },
+    SettingInfo {
+        name: NODE_DOWN_OUT_OF_SERVICE_TAINT,
+        type_: SettingType::Bool,
+        default: "false",
+        doc: "Whether a lost node with attached volumes gets Kubernetes' out-of-service taint, which frees all its pods and volumes.",
+    },
+    SettingInfo {
+        name: NODE_DOWN_POD_DELETION_POLICY,
+        type_: SettingType::Word(PodDeletionPolicy::WORDS),
+        default: "do-nothing",
+        doc: "Which pods with volumes are deleted by force when their node is lost, so that they start elsewhere.",
+    },
+    SettingInfo {
+        name: NODE_DOWN_WAIT_SECONDS,
+        type_: SettingType::Integer { min: 0, max: 3600 },
+        default: "30",
+        doc: "Seconds that a node is not ready before its pods are deleted or it is tainted; Kubernetes must miss it too.",
+    },
+    SettingInfo {
+        name: NODE_DRAIN_POLICY,
+        type_: SettingType::Word(DrainPolicy::WORDS),
+        default: "block-if-last-copy",
+        doc: "What the drain of a cordoned node waits for, and which copies are moved off it.",
+    },
+    SettingInfo {
+        name: NODE_DRAIN_TIMEOUT_SECONDS,
+        type_: SettingType::Integer { min: 1, max: 604_800 },
+        default: "3600",
+        doc: "Seconds after which a drain is let go on, whatever it has waited for.",
     },
     SettingInfo {
         name: NODE_LEASE_DURATION_SECONDS,
@@ -160,6 +234,18 @@ pub const SETTINGS: &[SettingInfo] = &[
         type_: SettingType::Bool,
         default: "false",
         doc: "Whether a detached volume that lacks copies is attached, without hosts, until it has them again.",
+    },
+    SettingInfo {
+        name: ORPHAN_AUTO_DELETION,
+        type_: SettingType::Bool,
+        default: "false",
+        doc: "Whether the data of an orphan is removed when its volume is complete without it and has a newer record.",
+    },
+    SettingInfo {
+        name: ORPHAN_AUTO_DELETION_GRACE_SECONDS,
+        type_: SettingType::Integer { min: 0, max: 2_592_000 },
+        default: "300",
+        doc: "Seconds that an orphan is there before `orphan-auto-deletion` removes it.",
     },
     SettingInfo {
         name: REBUILD_BANDWIDTH_CLUSTER_LIMIT,
@@ -276,6 +362,7 @@ impl SettingType {
     pub fn allowed(&self) -> String {
         match self {
             Self::Bool => "true or false".to_owned(),
+            Self::Name => "a name of at most 63 lower-case letters, digits, '-' and '.'".to_owned(),
             Self::Word(words) => format!("one of {}", words.join(", ")),
             Self::Integer { min, max } => format!("a whole number from {min} to {max}"),
         }
@@ -285,6 +372,7 @@ impl SettingType {
     fn rule(&self) -> String {
         match self {
             Self::Bool => "self.spec.value in ['true', 'false']".to_owned(),
+            Self::Name => "self.spec.value.matches('^[-.a-z0-9]{1,63}$')".to_owned(),
             Self::Word(words) => format!("self.spec.value in ['{}']", words.join("', '")),
             Self::Integer { min, max } => format!(
                 "(self.spec.value.matches('^[0-9]{{1,9}}$') && int(self.spec.value) >= {min} && int(self.spec.value) <= {max})"
@@ -343,6 +431,9 @@ impl SettingInfo {
     pub fn validate(&self, value: &str) -> Result<(), SettingError> {
         let is_allowed = match self.type_ {
             SettingType::Bool => value.parse::<bool>().is_ok(),
+            SettingType::Name => {
+                value.len() <= 63 && value.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '-' | '.'))
+            }
             SettingType::Word(words) => words.contains(&value),
             SettingType::Integer { min, max } => value.parse().is_ok_and(|number| (min..=max).contains(&number)),
         };
@@ -377,14 +468,34 @@ pub fn validate(name: &str, value: &str) -> Result<(), SettingError> {
 pub struct Settings {
     /// See [`CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT`].
     pub concurrent_replica_rebuild_per_node_limit: u32,
+    /// See [`DEFAULT_ENGINE_IMAGE`].
+    pub default_engine_image: String,
     /// See [`DEFAULT_REPLICA_COUNT`].
     pub default_replica_count: u32,
+    /// See [`ENGINE_ISOLATION`].
+    pub engine_isolation: Isolation,
+    /// See [`ENGINE_UPGRADE_WAIT_SECONDS`].
+    pub engine_upgrade_wait_seconds: i64,
+    /// See [`NODE_DOWN_OUT_OF_SERVICE_TAINT`].
+    pub node_down_out_of_service_taint: bool,
+    /// See [`NODE_DOWN_POD_DELETION_POLICY`].
+    pub node_down_pod_deletion_policy: PodDeletionPolicy,
+    /// See [`NODE_DOWN_WAIT_SECONDS`].
+    pub node_down_wait_seconds: i64,
+    /// See [`NODE_DRAIN_POLICY`].
+    pub node_drain_policy: DrainPolicy,
+    /// See [`NODE_DRAIN_TIMEOUT_SECONDS`].
+    pub node_drain_timeout_seconds: i64,
     /// See [`NODE_LEASE_DURATION_SECONDS`].
     pub node_lease_duration_seconds: i64,
     /// See [`NODE_LEASE_RENEW_SECONDS`].
     pub node_lease_renew_seconds: i64,
     /// See [`OFFLINE_REPLICA_REBUILDING`].
     pub offline_replica_rebuilding: bool,
+    /// See [`ORPHAN_AUTO_DELETION`].
+    pub orphan_auto_deletion: bool,
+    /// See [`ORPHAN_AUTO_DELETION_GRACE_SECONDS`].
+    pub orphan_auto_deletion_grace_seconds: i64,
     /// See [`REBUILD_BANDWIDTH_CLUSTER_LIMIT`].
     pub rebuild_bandwidth_cluster_limit: u32,
     /// See [`REBUILD_BANDWIDTH_PER_NODE_LIMIT`].
@@ -415,6 +526,11 @@ pub struct Settings {
     pub verify_interval_days: i64,
 }
 
+/// What one of a setting's words means.
+fn word<T: serde::de::DeserializeOwned + Default>(text: &str) -> T {
+    serde_json::from_value(text.into()).unwrap_or_default()
+}
+
 impl Default for Settings {
     fn default() -> Self {
         Self::from_values([])
@@ -435,14 +551,24 @@ impl Settings {
         let count = |name: &str| -> u32 { text(name).parse().unwrap_or_default() };
         Self {
             concurrent_replica_rebuild_per_node_limit: count(CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT),
+            default_engine_image: text(DEFAULT_ENGINE_IMAGE).to_owned(),
             default_replica_count: count(DEFAULT_REPLICA_COUNT),
+            engine_isolation: word(text(ENGINE_ISOLATION)),
+            engine_upgrade_wait_seconds: number(ENGINE_UPGRADE_WAIT_SECONDS),
+            node_down_out_of_service_taint: text(NODE_DOWN_OUT_OF_SERVICE_TAINT) == "true",
+            node_down_pod_deletion_policy: word(text(NODE_DOWN_POD_DELETION_POLICY)),
+            node_down_wait_seconds: number(NODE_DOWN_WAIT_SECONDS),
+            node_drain_policy: word(text(NODE_DRAIN_POLICY)),
+            node_drain_timeout_seconds: number(NODE_DRAIN_TIMEOUT_SECONDS),
             node_lease_duration_seconds: number(NODE_LEASE_DURATION_SECONDS),
             node_lease_renew_seconds: number(NODE_LEASE_RENEW_SECONDS),
             offline_replica_rebuilding: text(OFFLINE_REPLICA_REBUILDING) == "true",
+            orphan_auto_deletion: text(ORPHAN_AUTO_DELETION) == "true",
+            orphan_auto_deletion_grace_seconds: number(ORPHAN_AUTO_DELETION_GRACE_SECONDS),
             rebuild_bandwidth_cluster_limit: count(REBUILD_BANDWIDTH_CLUSTER_LIMIT),
             rebuild_bandwidth_per_node_limit: count(REBUILD_BANDWIDTH_PER_NODE_LIMIT),
             recovery_generation: count(RECOVERY_GENERATION),
-            replica_auto_balance: AutoBalance::of(text(REPLICA_AUTO_BALANCE)).unwrap_or_default(),
+            replica_auto_balance: word(text(REPLICA_AUTO_BALANCE)),
             replica_auto_balance_disk_pressure_percentage: number(REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE),
             replica_disk_soft_anti_affinity: text(REPLICA_DISK_SOFT_ANTI_AFFINITY) == "true",
             replica_replenishment_wait_seconds: number(REPLICA_REPLENISHMENT_WAIT_INTERVAL),

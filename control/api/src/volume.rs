@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
-use crate::placement::{AutoBalance, DataLocality};
+use crate::kubernetes::Workload;
+use crate::placement::{AutoBalance, DataLocality, Isolation};
 use crate::recovery::{DiscardedReplica, RecoveryAccount, RecoveryRequest};
 use crate::recurring_job::JobRuns;
 use crate::revert::{RevertRequest, RevertStatus};
@@ -36,6 +37,8 @@ pub const CONDITION_EXPANDED: &str = "Expanded";
 pub const CONDITION_INTACT: &str = "Intact";
 /// Condition: whether a copy in sync is on the node that serves the volume; absent unless that is wanted.
 pub const CONDITION_LOCAL: &str = "Local";
+/// Condition: what a change of `isolation` or `engineImage` waits for; absent when the engine is as wanted.
+pub const CONDITION_ENGINE_CURRENT: &str = "EngineCurrent";
 /// Condition: why a deletion waits.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 /// Condition: the record is in doubt, so nothing is opened; it says what to do. Absent otherwise.
@@ -68,6 +71,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
 )]
 #[x_kube(
     validation = Rule::new("self.minInSync <= self.numberOfReplicas").message("minInSync must not be above numberOfReplicas"),
+    validation = Rule::new("!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'").message("engineImage needs a process for the volume alone: isolation cannot be node"),
     validation = Rule::new("self.dataLocality != 'strict-local' || self.numberOfReplicas == 1").message("dataLocality strict-local needs numberOfReplicas: 1"),
     validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change: it is what the volume began as")
 )]
@@ -145,6 +149,14 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offline_replica_rebuilding: Option<bool>,
 
+    /// Which process its engine runs in, from the next attachment on; absent for what the setting `engine-isolation` says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
+    /// The EngineImage of its engine, which then has a process of its own; empty for the node's. An engine that has such
+    /// a process changes over while it serves.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub engine_image: String,
     /// Tags that a node must all have to hold a copy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
@@ -176,6 +188,11 @@ pub struct VolumeSpec {
     /// Compare all copies with their checksums, once. `status.integrity.verify` answers under the same id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<VerifyRequest>,
+    /// Have its mounted file systems give back what they do not use, once: any text that was not here before. `status.trim`
+    /// answers under it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub trim: String,
 }
 
 impl VolumeSpec {
@@ -204,6 +221,9 @@ impl VolumeSpec {
             recovery: None,
             revert: None,
             verify: None,
+            isolation: None,
+            engine_image: String::new(),
+            trim: String::new(),
         }
     }
 }
@@ -292,6 +312,12 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<IntegrityStatus>,
 
+    /// The latest trim that is over.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trim: Option<TrimStatus>,
+    /// Who uses it in Kubernetes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<Workload>,
     /// Copies that were set aside: they are neither used nor removed until an operator purges them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 40))]
@@ -328,6 +354,24 @@ impl VolumeStatus {
     pub fn reverting(&self) -> Option<&RevertStatus> {
         self.revert.as_ref().filter(|revert| revert.is_under_way())
     }
+}
+
+/// What came of a trim of a volume's file systems.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TrimStatus {
+    /// The `spec.trim` that it answers.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub id: String,
+    /// Bytes that the file systems have given back; what snapshots hold of them stays on the disks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub bytes: i64,
+    /// Why there was nothing to trim.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub skipped: String,
+    /// Why it has failed.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub error: String,
 }
 
 /// What an engine promises about acknowledged writes.

@@ -1,0 +1,119 @@
+//! The second served version, `v1preview`: a RecurringJob with its fields grouped, and the way there and back.
+//!
+//! *Invariants.* It has the same values in other places ([`MOVES`]), so a round trip loses nothing. It is never stored, and its
+//! name sorts behind `v1alpha1`: `kubectl`, the garbage collector and the managers never ask for it, and so never wait for a
+//! conversion (ADR 24).
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
+    CustomResourceConversion, CustomResourceDefinition, JSONSchemaProps, ServiceReference, ValidationRule,
+    WebhookClientConfig, WebhookConversion,
+};
+use serde_json::{Value, json};
+
+use crate::kubernetes::WEBHOOK;
+use crate::{GROUP, NAMESPACE, VERSION};
+
+/// The version.
+pub const PREVIEW: &str = "v1preview";
+/// The definition that serves it.
+pub const DEFINITION: &str = "recurringjobs.addax.io";
+/// Fields of the spec: the stored name, then group and name in the preview.
+const MOVES: [(&str, &str, &str); 4] = [
+    ("schedule", "when", "cron"),
+    ("timeZone", "when", "timeZone"),
+    ("retain", "retention", "count"),
+    ("retainSeconds", "retention", "seconds"),
+];
+
+/// A RecurringJob in the other version, or as it is; `None` when it is none, or one of the versions is unknown.
+pub fn convert(object: &Value, api_version: &str) -> Option<Value> {
+    let is_preview = |text: &str| match text.split_once('/')? {
+        (GROUP, VERSION) => Some(false),
+        (GROUP, PREVIEW) => Some(true),
+        _ => None,
+    };
+    let (from, to) = (is_preview(object["apiVersion"].as_str()?)?, is_preview(api_version)?);
+    let mut object = Some(object).filter(|object| object["kind"] == "RecurringJob")?.clone();
+    object["apiVersion"] = api_version.into();
+    let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut).filter(|_| from != to) else {
+        return Some(object);
+    };
+    for (stored, group, name) in MOVES {
+        if to && let Some(value) = spec.shift_remove(stored) {
+            spec.entry(group).or_insert(json!({})).as_object_mut()?.insert(name.to_owned(), value);
+        } else if from && let Some(value) = spec.get(group).and_then(|group| group.get(name)).cloned() {
+            spec.insert(stored.to_owned(), value);
+        }
+    }
+    spec.retain(|name, _| to || MOVES.iter().all(|(_, group, _)| group != name));
+    Some(object)
+}
+
+/// Adds the version to the definition of RecurringJob.
+pub(crate) fn serve_preview(crd: &mut CustomResourceDefinition) {
+    let mut version = crd.spec.versions[0].clone();
+    (version.name, version.storage) = (PREVIEW.to_owned(), false);
+    for column in version.additional_printer_columns.iter_mut().flatten() {
+        if let Some((_, group, name)) = MOVES.iter().find(|(stored, ..)| column.json_path == format!(".spec.{stored}"))
+        {
+            column.json_path = format!(".spec.{group}.{name}");
+        }
+    }
+    let root = version.schema.get_or_insert_default().open_api_v3_schema.get_or_insert_default();
+    group_fields(root.properties.get_or_insert_default().entry("spec".to_owned()).or_default());
+    crd.spec.versions.push(version);
+    let service = ServiceReference {
+        namespace: NAMESPACE.to_owned(),
+        name: WEBHOOK.to_owned(),
+        path: Some("/convert".to_owned()),
+        port: Some(443),
+    };
+    let client_config = Some(WebhookClientConfig { service: Some(service), ..WebhookClientConfig::default() });
+    let webhook = Some(WebhookConversion { client_config, conversion_review_versions: vec!["v1".to_owned()] });
+    crd.spec.conversion = Some(CustomResourceConversion { strategy: "Webhook".to_owned(), webhook });
+}
+
+fn group_fields(spec: &mut JSONSchemaProps) {
+    let fields = spec.properties.get_or_insert_default();
+    for (group, description, required) in
+        [("when", "When it runs.", Some("cron")), ("retention", "Which snapshots stay.", None)]
+    {
+        let moved = MOVES.iter().filter(|(_, to, _)| *to == group);
+        let schema = JSONSchemaProps {
+            type_: Some("object".to_owned()),
+            description: Some(description.to_owned()),
+            properties: moved.map(|(stored, _, name)| Some(((*name).to_owned(), fields.remove(*stored)?))).collect(),
+            required: required.map(|name| vec![name.to_owned()]),
+            ..JSONSchemaProps::default()
+        };
+        fields.insert(group.to_owned(), schema);
+    }
+    spec.required = Some(vec!["task".to_owned(), "when".to_owned()]);
+    let rule = "(self.task in ['snapshot', 'snapshot-delete']) == (has(self.retention) && \
+        ((has(self.retention.count) && self.retention.count > 0) || (has(self.retention.seconds) && self.retention.seconds > 0)))";
+    let message =
+        Some("retention must be given with the tasks snapshot and snapshot-delete, and with no other".to_owned());
+    spec.x_kubernetes_validations =
+        Some(vec![ValidationRule { rule: rule.to_owned(), message, ..ValidationRule::default() }]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_trip_loses_nothing_whichever_fields_there_are() {
+        for present in 0..1 << MOVES.len() {
+            let mut job = json!({"apiVersion": "addax.io/v1alpha1", "kind": "RecurringJob", "spec": {"later": 1}, "status": {"run": 2}});
+            let moves = || MOVES.iter().enumerate().filter(|(index, _)| present >> index & 1 == 1);
+            moves().for_each(|(index, (stored, ..))| job["spec"][stored] = index.into());
+            let preview = convert(&job, "addax.io/v1preview").unwrap();
+            for (index, (stored, group, name)) in moves() {
+                assert!(preview["spec"][group][name] == index && preview["spec"].get(stored).is_none());
+            }
+            assert_eq!(convert(&preview, "addax.io/v1preview").as_ref(), Some(&preview));
+            assert_eq!(convert(&preview, "addax.io/v2"), None);
+            assert_eq!(convert(&preview, "addax.io/v1alpha1"), Some(job));
+        }
+    }
+}
