@@ -16,11 +16,12 @@ use addax_api::ResourceExt;
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{
-    Engine, InstanceManager, Node, Replica, ReplicaAddress, Setting, Snapshot, VolumeAttachment, VolumeConfig,
+    Engine, InstanceManager, Node, Orphan, Replica, ReplicaAddress, Setting, Snapshot, VolumeAttachment, VolumeConfig,
 };
 use jiff::Timestamp;
 use serde_json::Value;
 
+use crate::kubernetes::Write;
 use crate::observed::DiskWish;
 
 /// The kinds that plans are made for.
@@ -44,11 +45,17 @@ pub enum Kind {
     Snapshot,
     /// See [`addax_api::RecurringJob`].
     RecurringJob,
+    /// See [`addax_api::Orphan`].
+    Orphan,
+    /// See [`addax_api::EngineImage`].
+    EngineImage,
+    /// See [`addax_api::SupportBundle`].
+    SupportBundle,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Kind; 9] = [
+    pub const ALL: [Kind; 12] = [
         Kind::Volume,
         Kind::VolumeAttachment,
         Kind::Engine,
@@ -58,6 +65,9 @@ impl Kind {
         Kind::Setting,
         Kind::Snapshot,
         Kind::RecurringJob,
+        Kind::Orphan,
+        Kind::EngineImage,
+        Kind::SupportBundle,
     ];
 
     /// The kind's name, as in manifests.
@@ -72,8 +82,28 @@ impl Kind {
             Kind::Setting => "Setting",
             Kind::Snapshot => "Snapshot",
             Kind::RecurringJob => "RecurringJob",
+            Kind::Orphan => "Orphan",
+            Kind::EngineImage => "EngineImage",
+            Kind::SupportBundle => "SupportBundle",
         }
     }
+}
+
+/// Evaluates an expression with the type name `K` standing for the type of a [`Kind`].
+#[macro_export]
+macro_rules! with_kind {
+    ($kind:expr, $K:ident => $body:expr) => {
+        $crate::with_kind!($kind, $K => $body; Volume VolumeAttachment Engine Replica Node InstanceManager Setting Snapshot
+            RecurringJob Orphan EngineImage SupportBundle)
+    };
+    ($kind:expr, $K:ident => $body:expr; $($name:ident)*) => {
+        match $kind {
+            $($crate::action::Kind::$name => {
+                type $K = ::addax_api::$name;
+                $body
+            })*
+        }
+    };
 }
 
 /// Names an object that a plan is made for. It need not exist (yet).
@@ -122,6 +152,8 @@ pub enum Object {
     Setting(Setting),
     /// The wish for a snapshot.
     Snapshot(Snapshot),
+    /// Data that no Replica speaks of.
+    Orphan(Orphan),
 }
 
 impl Object {
@@ -134,6 +166,7 @@ impl Object {
             Object::Node(o) => Key::new(Kind::Node, &o.name_any()),
             Object::InstanceManager(o) => Key::new(Kind::InstanceManager, &o.name_any()),
             Object::Setting(o) => Key::new(Kind::Setting, &o.name_any()),
+            Object::Orphan(o) => Key::new(Kind::Orphan, &o.name_any()),
             Object::Snapshot(o) => Key::new(Kind::Snapshot, &o.name_any()),
         }
     }
@@ -176,6 +209,15 @@ pub enum Action {
         node: String,
         /// What to ask.
         call: AgentCall,
+    },
+    /// Change one of Kubernetes' own objects.
+    Kubernetes(Write),
+    /// Ask a node's agent for the state of its data planes, and keep that as the node's part of a support bundle.
+    Collect {
+        /// The SupportBundle.
+        bundle: ObjectRef,
+        /// The node.
+        node: String,
     },
     /// Tell people what happened. Failing to do so is no error.
     Event {
@@ -266,6 +308,8 @@ pub enum AgentCall {
         checksums: bool,
         /// Whether every write is durable before it is acknowledged.
         write_through: bool,
+        /// The image of a process of its own, empty for the installed program; `None` for the node's process.
+        own_process: Option<String>,
     },
     /// Close a volume in order.
     StopEngine {
@@ -294,6 +338,26 @@ pub enum AgentCall {
         volume: String,
         /// The hosts that may connect; nobody else may.
         allowed_hosts: Vec<String>,
+    },
+    /// Take a copy of a program as an image.
+    PutImage {
+        /// The image.
+        name: String,
+        /// Where the program is on the node.
+        program: String,
+        /// Its digest.
+        sha256: String,
+    },
+    /// Delete the copy of the image of this name.
+    RemoveImage(String),
+    /// Replace the node's process by one of this image; empty for the installed program.
+    UseImage(String),
+    /// Trim the mounted file systems of an open volume. The engine tells what came of it.
+    TrimVolume {
+        /// The volume.
+        volume: String,
+        /// Names this time.
+        id: String,
     },
     /// Limit what all rebuilds of the node's engines copy together.
     SetRebuildLimit {
@@ -407,6 +471,12 @@ pub struct Revert {
 pub enum CallTarget {
     /// The node's limit on rebuilds.
     RebuildLimit,
+    /// An image, by its name.
+    Image(String),
+    /// Which image the node runs.
+    Program,
+    /// A trim, by the volume's name.
+    Trim(String),
     /// A disk, by its name on the node.
     Disk(String),
     /// A replica, by its name.
@@ -445,6 +515,9 @@ impl AgentCall {
             AgentCall::AddReplica { volume, replica, .. } | AgentCall::RemoveReplica { volume, replica } => {
                 CallTarget::Member(volume.clone(), replica.clone())
             }
+            AgentCall::PutImage { name, .. } | AgentCall::RemoveImage(name) => CallTarget::Image(name.clone()),
+            AgentCall::UseImage(_) => CallTarget::Program,
+            AgentCall::TrimVolume { volume, .. } => CallTarget::Trim(volume.clone()),
             AgentCall::SetRebuildLimit { .. } => CallTarget::RebuildLimit,
             AgentCall::RecoverVolume(recovery) => CallTarget::Recovery(recovery.volume.clone(), recovery.id.clone()),
             AgentCall::CreateSnapshot { snapshot, uuid, .. } => CallTarget::Snapshot(snapshot.clone(), uuid.clone()),

@@ -22,7 +22,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::action::{Action, AgentCall, CallTarget, Key, Kind, Object};
+use crate::action::{Action, AgentCall, CallTarget, Key, Object};
 use crate::observed::{
     AgentDisk, AgentEngine, AgentMember, AgentReplica, AgentView, CallFailure, DiskWish, MemberMode, NodeLease,
     Observed, Table, Tabled,
@@ -83,7 +83,7 @@ impl Observed {
     }
 }
 
-fn meta(name: &str) -> ObjectMeta {
+pub(crate) fn meta(name: &str) -> ObjectMeta {
     ObjectMeta {
         name: Some(name.to_owned()),
         uid: Some(format!("uid-{name}")),
@@ -222,6 +222,8 @@ impl AgentBuilder {
 
     pub(crate) fn running_replica(mut self, name: &str, fresh: bool) -> Self {
         let replica = AgentReplica {
+            volume: name.split("-r-").next().unwrap().to_owned(),
+            disk: "d".to_owned(),
             state: InstanceState::Running,
             message: String::new(),
             address: Some(address(name).data()),
@@ -250,6 +252,8 @@ impl AgentBuilder {
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),
             allowed_hosts: Vec::new(),
             integrity: None,
+            program: None,
+            trim: None,
             changed_at: at(0),
         };
         self.view.engines.insert(volume.to_owned(), engine);
@@ -560,7 +564,7 @@ impl AttachmentBuilder {
 }
 
 pub(crate) fn instance_manager(node: &str) -> InstanceManagerBuilder {
-    let spec = InstanceManagerSpec { node_id: node.to_owned(), ..InstanceManagerSpec::default() };
+    let spec = InstanceManagerSpec { node_id: node.to_owned() };
     let mut object = InstanceManager::new(node, spec);
     object.metadata = meta(node);
     InstanceManagerBuilder(object)
@@ -640,7 +644,12 @@ pub(crate) fn apply(observed: &mut Observed, action: &Action, now: Timestamp) {
             let key = Key::new(object.kind, &object.name);
             on_table(observed, &key, Change::Delete(now));
         }
-        Action::Confirm { .. } | Action::Agent { .. } | Action::Event { .. } | Action::RequeueAt(_) => {}
+        Action::Kubernetes(_)
+        | Action::Collect { .. }
+        | Action::Confirm { .. }
+        | Action::Agent { .. }
+        | Action::Event { .. }
+        | Action::RequeueAt(_) => {}
     }
 }
 
@@ -663,6 +672,7 @@ fn create(observed: &mut Observed, object: &Object) {
         Object::Node(o) => put!(nodes, o),
         Object::InstanceManager(o) => put!(instance_managers, o),
         Object::Setting(o) => put!(settings, o),
+        Object::Orphan(o) => put!(orphans, o),
         Object::Snapshot(o) => put!(snapshots, o),
     }
 }
@@ -673,17 +683,7 @@ enum Change<'a> {
 }
 
 fn on_table(observed: &mut Observed, key: &Key, change: Change<'_>) {
-    match key.kind {
-        Kind::Volume => change_in(&mut observed.volumes, &key.name, change),
-        Kind::VolumeAttachment => change_in(&mut observed.attachments, &key.name, change),
-        Kind::Engine => change_in(&mut observed.engines, &key.name, change),
-        Kind::Replica => change_in(&mut observed.replicas, &key.name, change),
-        Kind::Node => change_in(&mut observed.nodes, &key.name, change),
-        Kind::InstanceManager => change_in(&mut observed.instance_managers, &key.name, change),
-        Kind::Setting => change_in(&mut observed.settings, &key.name, change),
-        Kind::Snapshot => change_in(&mut observed.snapshots, &key.name, change),
-        Kind::RecurringJob => change_in(&mut observed.recurring_jobs, &key.name, change),
-    }
+    crate::with_kind!(key.kind, K => change_in(K::table_mut(observed), &key.name, change));
 }
 
 fn change_in<T: Tabled + Serialize + DeserializeOwned>(table: &mut Table<T>, name: &str, change: Change<'_>) {

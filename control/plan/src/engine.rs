@@ -103,6 +103,9 @@ impl<'a> Pass<'a> {
                 status.current_state = seen.state;
                 status.endpoint = seen.address.clone();
                 status.epoch = seen.epoch;
+                let program = seen.program.as_ref().or(self.agent().and_then(|agent| agent.software.program.as_ref()));
+                status.image = program.map(|program| program.running.clone()).unwrap_or_default();
+                status.image_error = seen.program.as_ref().map(|program| program.error.clone()).unwrap_or_default();
                 status.allowed_hosts = seen.allowed_hosts.clone();
                 status.message = seen.message.clone();
                 status.record_old = seen.record_old;
@@ -196,6 +199,9 @@ impl<'a> Pass<'a> {
 
     fn ask_running(&self, seen: &AgentEngine) -> Vec<Action> {
         match seen.state {
+            _ if seen.program.as_ref().zip(self.image()).is_some_and(|(program, image)| program.wanted != image) => {
+                vec![self.start()]
+            }
             InstanceState::Error => {
                 let due = write::after(seen.changed_at, RESTART_AFTER_SECONDS);
                 vec![if self.now < due { Action::RequeueAt(due) } else { self.start() }]
@@ -206,6 +212,14 @@ impl<'a> Pass<'a> {
                 actions
             }
             _ => Vec::new(),
+        }
+    }
+
+    /// The image for a process of its own: the volume's, else the one that has stayed up as the node's, once that is known.
+    fn image(&self) -> Option<&str> {
+        match Some(&self.engine.spec).filter(|spec| spec.isolated)?.image.as_str() {
+            "" => Some(&self.agent()?.software.program.as_ref()?.proven),
+            own => Some(own),
         }
     }
 
@@ -221,6 +235,7 @@ impl<'a> Pass<'a> {
             uuid: spec.uuid.clone(),
             checksums: spec.checksums,
             write_through: spec.write_through,
+            own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),
         })
     }
 

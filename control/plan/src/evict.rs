@@ -16,7 +16,8 @@ use crate::volume::Pass;
 pub(crate) fn is_evicting(observed: &Observed, replica: &Replica) -> bool {
     let node = observed.nodes.get(&replica.spec.node_id);
     let disk = node.and_then(|node| node.spec.disks.get(&replica.spec.disk_id));
-    node.is_some_and(|node| node.spec.eviction_requested) || disk.is_some_and(|disk| disk.eviction_requested)
+    node.is_some_and(|node| node.spec.eviction_requested || crate::kubernetes::evicts(observed, node, replica))
+        || disk.is_some_and(|disk| disk.eviction_requested)
 }
 
 /// The copies in sync that stay: neither on disks to be emptied nor being deleted.

@@ -2,7 +2,7 @@
 //!
 //! An engine that runs without an Engine object on this node is an old one: the volume was detached or moved while the
 //! node was away. Its epoch is over, so it can acknowledge nothing; it is stopped here. Replicas without an object are
-//! left alone: they hold data (consistency rule 22).
+//! shown as orphans: they hold data (consistency rule 22).
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use addax_api::instance_manager::{Instance, InstanceKind};
 use addax_api::{InstanceManager, InstanceManagerSpec, InstanceState, LABEL_NODE, NAMESPACE, name};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, CallTarget, Object};
-use crate::observed::{AgentView, Observed};
-use crate::{rebuilds, write};
+use crate::action::{Action, AgentCall, Object};
+use crate::observed::{AgentView, Observed, Tabled};
+use crate::{engine_image, orphan, rebuilds, support_bundle, upgrade, write};
 
 /// What is to be done for an instance manager now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -20,6 +20,10 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         return create(observed, name);
     };
     let node = old.spec.node_id.as_str();
+    if observed.nodes.get(node).is_none() && !observed.is_alive(node, now) {
+        return vec![Action::Delete { object: old.reference() }];
+    }
+    let mut more = Vec::new();
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
     match observed.agent(node) {
@@ -30,6 +34,14 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
             status.engine_instance = agent.data_plane_instance.clone();
             status.api_version = agent.api_version;
             status.instances = instances(agent);
+            status.version.clone_from(&agent.software.version);
+            status.images = engine_image::on_node(observed, agent);
+            if node == observed.this_node.name {
+                more.extend(engine_image::deploy(observed, node, agent, now));
+                more.extend(upgrade::step(observed, node, agent, status, now));
+                more.extend(orphan::find(observed, node, agent));
+                more.extend(support_bundle::contribute(observed, node));
+            }
         }
         None => status.current_state = InstanceState::Unknown,
     }
@@ -40,6 +52,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut actions = write::patches(old, &new);
     actions.extend(stop_old_engines(observed, node, now));
     actions.extend(rebuilds::limit(observed, node, now));
+    actions.extend(more);
     actions
 }
 
@@ -47,7 +60,7 @@ fn create(observed: &Observed, name: &str) -> Vec<Action> {
     if name != observed.this_node.name {
         return Vec::new();
     }
-    let spec = InstanceManagerSpec { node_id: name.to_owned(), ..InstanceManagerSpec::default() };
+    let spec = InstanceManagerSpec { node_id: name.to_owned() };
     let mut object = InstanceManager::new(name, spec);
     object.metadata.namespace = Some(NAMESPACE.to_owned());
     object.metadata.labels = Some([(LABEL_NODE.to_owned(), name.to_owned())].into());
@@ -85,15 +98,7 @@ fn stop_old_engines(observed: &Observed, node: &str, now: Timestamp) -> Vec<Acti
         let wanted = observed.engine_of(volume).is_some_and(|object| object.spec.node_id == node);
         !stopped && !wanted
     });
-    let stop = |volume: &String| Action::Agent {
-        node: node.to_owned(),
-        call: AgentCall::StopEngine { volume: volume.clone() },
-    };
-    old.map(|(volume, _)| match agent.failures.get(&CallTarget::Engine(volume.clone())) {
-        Some(failure) if now < failure.retry_at => Action::RequeueAt(failure.retry_at),
-        _ => stop(volume),
-    })
-    .collect()
+    old.map(|(volume, _)| agent.ask(node, AgentCall::StopEngine { volume: volume.clone() }, now)).collect()
 }
 
 #[cfg(test)]

@@ -15,16 +15,20 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod action;
+pub mod admission;
 pub mod attachment;
 mod balance;
 mod chain;
 pub mod engine;
+mod engine_image;
 mod evict;
 pub mod hash;
 pub mod instance_manager;
+pub mod kubernetes;
 pub mod node;
 pub mod observed;
 mod offline;
+mod orphan;
 pub mod ownership;
 mod rebuilds;
 pub mod recurring;
@@ -35,7 +39,9 @@ pub mod scheduler;
 pub mod setting;
 pub mod snapshot;
 pub mod source;
+mod support_bundle;
 pub mod telling;
+pub mod upgrade;
 pub mod volume;
 mod write;
 
@@ -72,5 +78,8 @@ fn plan_owned(observed: &Observed, key: &Key, now: Timestamp) -> Vec<Action> {
         Kind::Setting => setting::plan(observed, name, now),
         Kind::Snapshot => snapshot::plan(observed, name, now),
         Kind::RecurringJob => recurring::plan(observed, name, now),
+        Kind::Orphan => orphan::plan(observed, name, now),
+        Kind::EngineImage => engine_image::plan(observed, name, now),
+        Kind::SupportBundle => support_bundle::plan(observed, name, now),
     }
 }

@@ -27,7 +27,7 @@ use jiff::Timestamp;
 use crate::action::{Action, AgentCall, CallTarget, Object};
 use crate::observed::{AgentDisk, AgentView, DiskWish, Observed};
 use crate::scheduler::scheduled_replicas;
-use crate::write;
+use crate::{kubernetes, write};
 
 /// The agent has told nothing of a disk.
 const NO_DISK_INFO: &str = "NoDiskInfo";
@@ -39,16 +39,21 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     };
     let mut new = old.clone();
     let (ready, reason, message) = readiness(observed, name, now);
-    let schedulable = ready && new.spec.allow_scheduling;
+    kubernetes::mirror(observed, &mut new);
+    let is_cordoned = new.is_cordoned();
+    let schedulable = ready && new.spec.allow_scheduling && !is_cordoned;
     let status = new.status.get_or_insert_default();
     if name == observed.this_node.name {
         status.agent_address = observed.this_node.agent_address.clone();
+        status.metrics_address = observed.this_node.metrics_address.clone();
+        status.version = env!("CARGO_PKG_VERSION").to_owned();
     }
     condition::set(&mut status.conditions, CONDITION_READY, ready, reason, message, now);
     let (reason, message) = match (ready, new.spec.allow_scheduling) {
         (false, _) => ("NotReady", "the node is not ready"),
         (true, false) if new.spec.eviction_requested => ("Evicting", "its copies are to be moved to other nodes"),
         (true, false) => ("Disabled", "scheduling is disabled for the node"),
+        (true, true) if is_cordoned => ("Cordoned", "the node is cordoned in Kubernetes"),
         (true, true) => ("Schedulable", ""),
     };
     condition::set(&mut status.conditions, CONDITION_SCHEDULABLE, schedulable, reason, message, now);
@@ -66,11 +71,13 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         let disk_status = status.disk_status.entry(disk.clone()).or_default();
         disk_plan(observed, name, disk, spec, disk_status, now);
     }
+    let in_kubernetes = kubernetes::step(observed, &mut new, now);
     let mut actions = write::patches(old, &new);
     actions.extend(events::of(old, &new));
     if let Some(agent) = observed.agent(name).filter(|_| ready) {
         actions.extend(ask(observed, agent, old, &new, now));
     }
+    actions.extend(in_kubernetes);
     actions
 }
 
@@ -97,11 +104,7 @@ fn ask(observed: &Observed, agent: &AgentView, old: &Node, new: &Node, now: Time
     });
     let unwanted = agent.disks.keys().filter(|disk| !new.spec.disks.contains_key(*disk));
     let remove = unwanted.map(|disk| AgentCall::RemoveDisk { disk: disk.clone() });
-    let unless_failed = |call: AgentCall| match agent.failures.get(&call.target()) {
-        Some(failure) if now < failure.retry_at => Action::RequeueAt(failure.retry_at),
-        _ => Action::Agent { node: name.clone(), call },
-    };
-    put.chain(remove).map(unless_failed).collect()
+    put.chain(remove).map(|call| agent.ask(&name, call, now)).collect()
 }
 
 /// The node that has the lvstore `uuid` too, or has the same remote namespace, so that this one may not use the disk.

@@ -20,12 +20,13 @@ use addax_api::node::{DiskSpec, DiskType, RemoteNamespace, UnmanagedLvol};
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
 use addax_api::{
-    Address, Engine, InstanceManager, InstanceState, Node, RecurringJob, Replica, Setting, Snapshot, Volume,
-    VolumeAttachment, name,
+    Address, Engine, EngineImage, InstanceManager, InstanceState, Node, Orphan, RecurringJob, Replica, Setting,
+    Snapshot, SupportBundle, Volume, VolumeAttachment, name,
 };
 use jiff::{SignedDuration, Timestamp};
 
-use crate::action::{CallTarget, Kind, ObjectRef};
+use crate::action::{Action, AgentCall, CallTarget, Kind, ObjectRef};
+use crate::kubernetes::Kubernetes;
 
 /// Everything that plans look at.
 #[derive(Clone, Debug, Default)]
@@ -50,6 +51,14 @@ pub struct Observed {
     pub snapshots: Table<Snapshot>,
     /// Recurring jobs.
     pub recurring_jobs: Table<RecurringJob>,
+    /// Orphans.
+    pub orphans: Table<Orphan>,
+    /// Engine images.
+    pub engine_images: Table<EngineImage>,
+    /// Support bundles.
+    pub support_bundles: Table<SupportBundle>,
+    /// What is needed of Kubernetes' own objects.
+    pub kubernetes: Kubernetes,
     /// The nodes' leases, by the nodes' names.
     pub leases: BTreeMap<String, NodeLease>,
     /// What agents have told, by the nodes' names.
@@ -63,6 +72,8 @@ pub struct ThisNode {
     pub name: String,
     /// `ip:port` of the node's agent.
     pub agent_address: String,
+    /// `ip:port` of this manager's metrics; empty when it serves none.
+    pub metrics_address: String,
     /// The disk that the Node object gets when it is made; none if the administrator adds disks.
     pub default_disk: Option<(String, DiskSpec)>,
 }
@@ -70,8 +81,7 @@ pub struct ThisNode {
 /// A node's sign of life.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeLease {
-    /// When this manager saw the last renewal, by its own clock; for a lease seen for the first time the time in the
-    /// lease. So clocks that differ cannot make a node look dead that renews, and an old lease does not look fresh.
+    /// When this manager saw the last renewal, by its own clock: clocks that differ cannot make a node look dead that renews.
     pub renewed_at: Timestamp,
     /// How long a renewal holds.
     pub duration: SignedDuration,
@@ -100,6 +110,8 @@ pub struct AgentView {
     pub api_version: u32,
     /// Bytes per second that its rebuilds keep to; 0 for any.
     pub rebuild_limit: u64,
+    /// Its version and its programs.
+    pub software: Software,
     /// Disks, by name.
     pub disks: BTreeMap<String, AgentDisk>,
     /// Replicas, by name.
@@ -108,6 +120,55 @@ pub struct AgentView {
     pub engines: BTreeMap<String, AgentEngine>,
     /// Calls that failed, by what they were about.
     pub failures: BTreeMap<CallTarget, CallFailure>,
+}
+
+impl AgentView {
+    /// The call, or the time for it when it has failed lately.
+    pub(crate) fn ask(&self, node: &str, call: AgentCall, now: Timestamp) -> Action {
+        match self.failures.get(&call.target()) {
+            Some(failure) if now < failure.retry_at => Action::RequeueAt(failure.retry_at),
+            _ => Action::Agent { node: node.to_owned(), call },
+        }
+    }
+}
+
+/// What an agent is, and which data planes it can run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Software {
+    /// Version of the agent.
+    pub version: String,
+    /// Of the node's process; `None` when the agent cannot replace that.
+    pub program: Option<Program>,
+    /// Digest and version of each image that it has, by name.
+    pub images: BTreeMap<String, (String, String)>,
+}
+
+/// Which image a process is; an empty name stands for the installed program.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Program {
+    /// The one that was asked for.
+    pub wanted: String,
+    /// The one that runs, or ran last.
+    pub running: String,
+    /// The last one that has stayed up.
+    pub proven: String,
+    /// Why the wanted one was given up.
+    pub error: String,
+}
+
+/// A trim as an agent tells of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentTrim {
+    /// Names that time.
+    pub id: String,
+    /// Whether the rest is known.
+    pub is_over: bool,
+    /// How many file systems were found mounted.
+    pub file_systems: u32,
+    /// What they have given back.
+    pub bytes: i64,
+    /// Why one could not.
+    pub error: String,
 }
 
 /// A call that failed.
@@ -180,6 +241,10 @@ pub struct AgentDisk {
 /// A replica as its agent sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentReplica {
+    /// The volume that it is a copy of.
+    pub volume: String,
+    /// The disk that holds it.
+    pub disk: String,
     /// What is known of it.
     pub state: InstanceState,
     /// Why it is as it is.
@@ -227,6 +292,10 @@ pub struct AgentEngine {
     pub allowed_hosts: Vec<String>,
     /// What it knows of damage; `None` of an agent that does not tell.
     pub integrity: Option<AgentIntegrity>,
+    /// Of the process of its own; `None` when it is in the node's.
+    pub program: Option<Program>,
+    /// The latest trim.
+    pub trim: Option<AgentTrim>,
     /// When this manager saw its state change last (progress of a rebuild does not count).
     pub changed_at: Timestamp,
 }
@@ -318,9 +387,20 @@ impl Observed {
 }
 
 /// An object that a [`Table`] can hold.
-pub trait Tabled: ResourceExt {
+pub trait Tabled: ResourceExt + Sized {
     /// The kind.
     const KIND: Kind;
+
+    /// The objects of the kind.
+    fn table(observed: &Observed) -> &Table<Self>;
+
+    /// The same, to be changed.
+    fn table_mut(observed: &mut Observed) -> &mut Table<Self>;
+
+    /// The disk of its node that is promised to it, and how many bytes.
+    fn promised(&self) -> Option<(&str, i64)> {
+        None
+    }
 
     /// The volume that the object belongs to.
     fn volume(&self) -> Option<&str> {
@@ -358,9 +438,23 @@ pub trait Tabled: ResourceExt {
 }
 
 macro_rules! tabled {
-    ($kind:ident $(, volume = $volume:expr)? $(, node = $node:expr)? $(, notable = $notable:expr)?) => {
+    ($kind:ident in $table:ident $(, volume = $volume:expr)? $(, node = $node:expr)? $(, notable = $notable:expr)?
+        $(, promised = $promised:expr)?) => {
         impl Tabled for $kind {
             const KIND: Kind = Kind::$kind;
+
+            fn table(observed: &Observed) -> &Table<Self> {
+                &observed.$table
+            }
+
+            fn table_mut(observed: &mut Observed) -> &mut Table<Self> {
+                &mut observed.$table
+            }
+
+            $(fn promised(&self) -> Option<(&str, i64)> {
+                let read: fn(&Self) -> (&str, i64) = $promised;
+                Some(read(self))
+            })?
 
             fn owner(&self) -> &str {
                 self.status.as_ref().map_or("", |status| status.owner_id.as_str())
@@ -380,15 +474,19 @@ macro_rules! tabled {
     };
 }
 
-tabled!(Volume, node = |o| &o.spec.node_id);
-tabled!(VolumeAttachment, volume = |o| &o.spec.volume);
-tabled!(Engine, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_unsettled);
-tabled!(Replica, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = begins_as_snapshot);
-tabled!(Node);
-tabled!(InstanceManager, node = |o| &o.spec.node_id);
-tabled!(Setting);
-tabled!(Snapshot, volume = |o| &o.spec.volume);
-tabled!(RecurringJob);
+tabled!(Volume in volumes, node = |o| &o.spec.node_id);
+tabled!(VolumeAttachment in attachments, volume = |o| &o.spec.volume);
+tabled!(Engine in engines, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_unsettled);
+tabled!(Replica in replicas, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = begins_as_snapshot,
+    promised = |o| (&o.spec.disk_id, o.spec.size));
+tabled!(Node in nodes);
+tabled!(InstanceManager in instance_managers, node = |o| &o.spec.node_id);
+tabled!(Setting in settings);
+tabled!(Snapshot in snapshots, volume = |o| &o.spec.volume);
+tabled!(RecurringJob in recurring_jobs);
+tabled!(Orphan in orphans, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id);
+tabled!(EngineImage in engine_images);
+tabled!(SupportBundle in support_bundles);
 
 fn is_unsettled(engine: &Engine) -> bool {
     let mode = |name: &String| Some(engine.status.as_ref()?.replica_modes.get(name)?.mode);
@@ -406,6 +504,8 @@ pub struct Table<T> {
     by_volume: BTreeMap<String, BTreeSet<String>>,
     by_node: BTreeMap<String, BTreeSet<String>>,
     notable: BTreeSet<String>,
+    /// By node: how many objects there are of each disk and size.
+    promised: BTreeMap<String, BTreeMap<(String, i64), i64>>,
 }
 
 impl<T> Default for Table<T> {
@@ -415,6 +515,7 @@ impl<T> Default for Table<T> {
             by_volume: BTreeMap::new(),
             by_node: BTreeMap::new(),
             notable: BTreeSet::new(),
+            promised: BTreeMap::new(),
         }
     }
 }
@@ -433,6 +534,7 @@ impl<T: Tabled> Table<T> {
         if object.is_notable() {
             self.notable.insert(name.clone());
         }
+        self.promise(&object, 1);
         self.objects.insert(name, object);
     }
 
@@ -440,6 +542,7 @@ impl<T: Tabled> Table<T> {
     pub fn remove(&mut self, name: &str) -> Option<Arc<T>> {
         let object = self.objects.remove(name)?;
         self.notable.remove(name);
+        self.promise(&object, -1);
         if let Some(volume) = object.volume() {
             forget(&mut self.by_volume, volume, name);
         }
@@ -447,6 +550,19 @@ impl<T: Tabled> Table<T> {
             forget(&mut self.by_node, node, name);
         }
         Some(object)
+    }
+
+    fn promise(&mut self, object: &T, more: i64) {
+        let Some((node, (disk, size))) = object.node().zip(object.promised()) else { return };
+        let (counts, key) = (self.promised.entry(node.to_owned()).or_default(), (disk.to_owned(), size));
+        let count = counts.remove(&key).unwrap_or(0) + more;
+        counts.extend((count > 0).then_some((key, count)));
+    }
+
+    /// What is [promised](Tabled::promised) on a disk: sizes, each with how many there are of it.
+    pub fn promised(&self, node: &str, disk: &str) -> impl Iterator<Item = (i64, i64)> {
+        let counts = self.promised.get(node).into_iter().flatten();
+        counts.filter(move |((of, _), _)| of == disk).map(|((_, size), count)| (*size, *count))
     }
 
     /// The object of that name.

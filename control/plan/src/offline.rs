@@ -77,7 +77,9 @@ fn can_be_mended(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
 fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
     let copies = pass.replicas.values().filter(|copy| config.is_in_sync(&copy.name_any()));
     let up = copies.filter(|copy| can_serve(pass, &copy.spec.node_id));
-    let best = up.min_by_key(|copy| (is_evicting(pass.observed, copy), copy.name_any()));
+    let is_cordoned =
+        |copy: &Replica| pass.observed.nodes.get(&copy.spec.node_id).is_some_and(addax_api::Node::is_cordoned);
+    let best = up.min_by_key(|copy| (is_evicting(pass.observed, copy), is_cordoned(copy), copy.name_any()));
     best.map(|copy| copy.spec.node_id.clone())
 }
 

@@ -74,47 +74,27 @@ fn desired_owner<'a>(
 fn owner_and_preferred<'a>(observed: &'a Observed, key: &Key) -> Option<(&'a str, Option<&'a str>)> {
     let name = key.name.as_str();
     match key.kind {
-        Kind::Volume => observed.volumes.get(name).map(|o| (o.owner(), o.node())),
         Kind::VolumeAttachment => {
             let attach_node = observed.volumes.get(name).and_then(Tabled::node);
             observed.attachments.get(name).map(|o| (o.owner(), attach_node))
         }
-        Kind::Engine => observed.engines.get(name).map(|o| (o.owner(), o.node())),
-        Kind::Replica => observed.replicas.get(name).map(|o| (o.owner(), o.node())),
         Kind::Node => observed.nodes.get_key(name).map(|(own, o)| (o.owner(), Some(own))),
-        Kind::InstanceManager => observed.instance_managers.get(name).map(|o| (o.owner(), o.node())),
-        Kind::Setting => observed.settings.get(name).map(|o| (o.owner(), None)),
         Kind::Snapshot => observed.snapshots.get(name).map(|o| {
             let attach_node = observed.volumes.get(&o.spec.volume).and_then(Tabled::node);
             (o.owner(), attach_node)
         }),
-        Kind::RecurringJob => observed.recurring_jobs.get(name).map(|o| (o.owner(), None)),
+        kind => crate::with_kind!(kind, K => K::table(observed).get(name).map(|o| (o.owner(), o.node()))),
     }
 }
 
 /// The write that makes this manager the owner.
 pub(crate) fn claim(observed: &Observed, key: &Key) -> Vec<Action> {
     let me = observed.this_node.name.as_str();
-    macro_rules! claim_in {
-        ($table:ident) => {
-            observed.$table.get(&key.name).map(|old| {
-                let mut new = old.clone();
-                new.status.get_or_insert_default().owner_id = me.to_owned();
-                write::patches(old, &new)
-            })
-        };
-    }
-    let actions = match key.kind {
-        Kind::Volume => claim_in!(volumes),
-        Kind::VolumeAttachment => claim_in!(attachments),
-        Kind::Engine => claim_in!(engines),
-        Kind::Replica => claim_in!(replicas),
-        Kind::Node => claim_in!(nodes),
-        Kind::InstanceManager => claim_in!(instance_managers),
-        Kind::Setting => claim_in!(settings),
-        Kind::Snapshot => claim_in!(snapshots),
-        Kind::RecurringJob => claim_in!(recurring_jobs),
-    };
+    let actions = crate::with_kind!(key.kind, K => K::table(observed).get(&key.name).map(|old| {
+        let mut new = old.clone();
+        new.status.get_or_insert_default().owner_id = me.to_owned();
+        write::patches(old, &new)
+    }));
     actions.unwrap_or_default()
 }
 

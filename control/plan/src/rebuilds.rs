@@ -12,7 +12,7 @@ use addax_api::engine::Mode;
 use addax_api::{Engine, InstanceState, Replica};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, CallTarget, Key, Kind};
+use crate::action::{Action, AgentCall, Key, Kind};
 use crate::observed::{Observed, Tabled};
 use crate::write;
 
@@ -71,10 +71,7 @@ pub(crate) fn limit(observed: &Observed, node: &str, now: Timestamp) -> Vec<Acti
     });
     let bytes_per_second = part.into_iter().chain(bytes(settings.rebuild_bandwidth_per_node_limit)).min().unwrap_or(0);
     if bytes_per_second != agent.rebuild_limit {
-        actions.push(match agent.failures.get(&CallTarget::RebuildLimit) {
-            Some(failure) if now < failure.retry_at => Action::RequeueAt(failure.retry_at),
-            _ => Action::Agent { node: node.to_owned(), call: AgentCall::SetRebuildLimit { bytes_per_second } },
-        });
+        actions.push(agent.ask(node, AgentCall::SetRebuildLimit { bytes_per_second }, now));
     }
     actions
 }

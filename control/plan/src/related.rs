@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use addax_api::name::engine_name;
 use addax_api::node::{CONDITION_READY, DISK_DUPLICATE};
-use addax_api::setting::SETTINGS;
-use addax_api::{Node, Replica, Volume, condition};
+use addax_api::setting::{DEFAULT_ENGINE_IMAGE, SETTINGS};
+use addax_api::{Node, Replica, Volume, VolumeAttachment, condition};
 
 use crate::action::{Key, Kind};
 use crate::observed::{Observed, Tabled};
@@ -24,19 +24,25 @@ pub fn bootstrap(observed: &Observed) -> Vec<Key> {
 /// when a setting has changed.
 pub fn everything(observed: &Observed) -> BTreeSet<Key> {
     let mut keys: BTreeSet<Key> = bootstrap(observed).into_iter().collect();
-    let mut add = |kind: Kind, names: &mut dyn Iterator<Item = &str>| {
-        keys.extend(names.map(|name| Key::new(kind, name)));
-    };
-    add(Kind::Volume, &mut observed.volumes.names());
-    add(Kind::VolumeAttachment, &mut observed.attachments.names());
-    add(Kind::Engine, &mut observed.engines.names());
-    add(Kind::Replica, &mut observed.replicas.names());
-    add(Kind::Node, &mut observed.nodes.names());
-    add(Kind::InstanceManager, &mut observed.instance_managers.names());
-    add(Kind::Setting, &mut observed.settings.names());
-    add(Kind::Snapshot, &mut observed.snapshots.names());
-    add(Kind::RecurringJob, &mut observed.recurring_jobs.names());
+    keys.extend(Kind::ALL.into_iter().flat_map(|kind| all_of(observed, kind)));
     keys
+}
+
+/// Every object of a kind.
+pub fn all_of(observed: &Observed, kind: Kind) -> Vec<Key> {
+    crate::with_kind!(kind, K => K::table(observed).names().map(|name| Key::new(kind, name)).collect())
+}
+
+/// The objects of a kind that this manager owns.
+fn owned<K: Tabled + 'static>(observed: &Observed) -> impl Iterator<Item = Key> {
+    let own = K::table(observed).entries().filter(|(_, object)| object.owner() == observed.this_node.name);
+    own.map(|(name, _)| Key::new(K::KIND, name))
+}
+
+/// The plans that what Kubernetes says of a node, its pods or its budget concerns.
+pub fn of_kubernetes_node(observed: &Observed, node: &str) -> Vec<Key> {
+    let volumes = observed.volumes.on_node(node).map(|volume| Key::new(Kind::Volume, &volume.reference().name));
+    volumes.chain([Key::new(Kind::Node, node)]).collect()
 }
 
 /// The plans that a change of this object concerns. Ask with the snapshot before and the one after the change: an
@@ -44,10 +50,15 @@ pub fn everything(observed: &Observed) -> BTreeSet<Key> {
 pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
     let name = key.name.as_str();
     let mut keys = BTreeSet::from([key.clone()]);
+    let own_agent = || Key::new(Kind::InstanceManager, &observed.this_node.name);
     match key.kind {
         Kind::Volume => {
             keys.extend(of_volume(observed, name).into_iter().chain(snapshots_of(observed, name)));
             keys.extend(recurring::waiting_for(observed, name));
+            keys.extend(orphans_of(observed, name));
+            let image =
+                observed.volumes.get(name).map(|volume| &volume.spec.engine_image).filter(|image| !image.is_empty());
+            keys.extend(image.map(|image| Key::new(Kind::EngineImage, image)));
         }
         Kind::VolumeAttachment => {
             keys.insert(Key::new(Kind::Volume, name));
@@ -58,6 +69,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.insert(Key::new(Kind::VolumeAttachment, &engine.spec.volume_name));
                 keys.insert(Key::new(Kind::InstanceManager, &engine.spec.node_id));
                 keys.extend(rebuilds::next_in_line(observed, engine));
+                let image = engine.status.as_ref().map(|status| &status.image).filter(|_| engine.spec.isolated);
+                keys.extend(image.map(|image| Key::new(Kind::EngineImage, image)));
             }
         }
         Kind::Replica => {
@@ -65,18 +78,27 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.insert(Key::new(Kind::Volume, &replica.spec.volume_name));
                 keys.insert(Key::new(Kind::Engine, &engine_name(&replica.spec.volume_name)));
                 keys.extend(replica.node().map(|node| Key::new(Kind::Node, node)));
+                keys.extend([Key::new(Kind::InstanceManager, &replica.spec.node_id), Key::new(Kind::Orphan, name)]);
                 keys.extend(snapshots_of(observed, &replica.spec.volume_name));
+                keys.extend(orphans_of(observed, &replica.spec.volume_name));
                 keys.extend(getting_from(observed, replica));
                 keys.extend(replica.spec.sources.iter().flat_map(|source| resting_under(observed, &source.replica)));
             }
         }
         // A node's readiness, tags and disks decide placements, its agent's address goes into engines.
         Kind::Node => {
-            keys.extend(observed.volumes.names().map(|volume| Key::new(Kind::Volume, volume)));
-            keys.extend(observed.attachments.names().map(|volume| Key::new(Kind::VolumeAttachment, volume)));
+            keys.extend(owned::<Volume>(observed).chain(owned::<VolumeAttachment>(observed)));
+            keys.extend(owned::<addax_api::Orphan>(observed).chain([Key::new(Kind::InstanceManager, name)]));
+            // Those that wait for the node to remove their data do not wait for one that is gone.
+            let leaving = observed.replicas.on_node(name).filter(|replica| replica.is_deleting());
+            keys.extend(leaving.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
             keys.extend(waiting_for_disks(observed));
         }
-        Kind::InstanceManager => {}
+        Kind::InstanceManager => keys.extend(
+            all_of(observed, Kind::EngineImage).into_iter().chain([Key::new(Kind::Setting, DEFAULT_ENGINE_IMAGE)]),
+        ),
+        Kind::EngineImage => keys.extend(owned::<Volume>(observed).chain([own_agent()])),
+        Kind::Orphan | Kind::SupportBundle => keys.extend([own_agent()]),
         Kind::Setting => keys.extend(everything(observed)),
         // The next one in line, the one after it, replicas that are to delete it, and a volume that waits for its end.
         Kind::Snapshot => {
@@ -139,6 +161,10 @@ fn waiting_for_disks(observed: &Observed) -> impl Iterator<Item = Key> {
     observed.nodes.iter().filter(waits).map(|node| Key::new(Kind::Node, &node.reference().name))
 }
 
+fn orphans_of(observed: &Observed, volume: &str) -> impl Iterator<Item = Key> {
+    observed.orphans.of_volume(volume).map(|orphan| Key::new(Kind::Orphan, &orphan.reference().name))
+}
+
 fn snapshots_of<'a>(observed: &'a Observed, volume: &str) -> impl Iterator<Item = Key> + use<'a> {
     observed.snapshots.of_volume(volume).map(|snapshot| Key::new(Kind::Snapshot, &snapshot.reference().name))
 }
@@ -157,15 +183,20 @@ pub fn of_agent(observed: &Observed, node: &str) -> BTreeSet<Key> {
     let engines = observed.engines.on_node(node).map(|engine| Key::new(Kind::Engine, &engine.reference().name));
     let snapshots = observed.engines.on_node(node).flat_map(|engine| snapshots_of(observed, &engine.spec.volume_name));
     let own = [Key::new(Kind::Node, node), Key::new(Kind::InstanceManager, node)];
-    own.into_iter().chain(replicas).chain(engines).chain(snapshots).collect()
+    own.into_iter()
+        .chain(replicas)
+        .chain(engines)
+        .chain(snapshots)
+        .chain(owned::<addax_api::Orphan>(observed))
+        .collect()
 }
 
 /// The plans that a change of one replica or of one volume's engine on an agent concerns.
 pub fn of_agent_instance(node: &str, replica: Option<&str>, volume: Option<&str>) -> BTreeSet<Key> {
-    let replica = replica.map(|name| Key::new(Kind::Replica, name));
+    let replica = replica.into_iter().flat_map(|name| [Key::new(Kind::Replica, name), Key::new(Kind::Orphan, name)]);
     let engine = volume.map(|name| Key::new(Kind::Engine, &engine_name(name)));
     // What an engine finds of damage stands in its volume's status.
     let volume = volume.map(|name| Key::new(Kind::Volume, name));
     let own = Key::new(Kind::InstanceManager, node);
-    replica.into_iter().chain(engine).chain(volume).chain([own]).collect()
+    replica.chain(engine).chain(volume).chain([own]).collect()
 }

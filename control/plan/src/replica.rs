@@ -269,13 +269,13 @@ enum Removal<'a> {
     Remove(&'a Volume),
 }
 
-fn record_names(volume: &Volume, replica: &str) -> bool {
+pub(crate) fn record_names(volume: &Volume, replica: &str) -> bool {
     let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
     config.is_some_and(|config| config.names(replica))
 }
 
 /// The record by which the replica's own agent judges once more whether the data may go; none when it goes whatever it is.
-fn judged_by(volume: &Volume, replica: &str) -> Option<DeleteBy> {
+pub(crate) fn judged_by(volume: &Volume, replica: &str) -> Option<DeleteBy> {
     if is_being_deleted_for_good(volume) || is_purged(volume, replica) {
         return None;
     }
@@ -288,7 +288,7 @@ fn judged_by(volume: &Volume, replica: &str) -> Option<DeleteBy> {
 }
 
 /// Whether an operator has set the copy aside.
-fn is_discarded(volume: &Volume, replica: &str) -> bool {
+pub(crate) fn is_discarded(volume: &Volume, replica: &str) -> bool {
     volume.status.as_ref().is_some_and(|status| status.is_discarded(replica))
 }
 

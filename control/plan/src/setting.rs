@@ -2,19 +2,19 @@
 //! whether a choice is in effect everywhere.
 
 use addax_api::setting::{
-    self, NODE_LEASE_DURATION_SECONDS, NODE_LEASE_RENEW_SECONDS, RECOVERY_GENERATION, SETTINGS, Settings,
+    self, DEFAULT_ENGINE_IMAGE, ENGINE_ISOLATION, NODE_LEASE_DURATION_SECONDS, NODE_LEASE_RENEW_SECONDS,
+    RECOVERY_GENERATION, SETTINGS, Settings,
 };
 use addax_api::{NAMESPACE, ResourceExt, Setting, SettingSpec, Volume};
 use jiff::Timestamp;
 
-use crate::action::{Action, Object};
+use crate::action::{Action, Object, Severity};
 use crate::observed::Observed;
-use crate::write;
+use crate::upgrade;
+use crate::write::{self, some};
 
 /// How often is looked whether a choice is in effect, in seconds.
 const LOOK_SECONDS: i64 = 2;
-/// How many names a message has at most.
-const NAMES_MAX: usize = 5;
 
 /// What is to be done for a setting now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -22,6 +22,18 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         return create(name);
     };
     let mut new = old.clone();
+    if let Some(told) = observed.kubernetes.settings.as_ref().map(|all| all.get(name).map_or("", String::as_str)) {
+        let before = std::mem::replace(&mut new.status.get_or_insert_default().from_config_map, told.to_owned());
+        if before != told {
+            let refused = setting::validate(name, told).err();
+            // An entry that goes takes its own choice with it, and no other.
+            if refused.is_none() && (!told.is_empty() || before == old.spec.value) {
+                told.clone_into(&mut new.spec.value);
+            }
+            let event = refused.map(|error| write::event(old, Severity::Warning, "BadConfigMap", error.to_string()));
+            return write::patches(old, &new).into_iter().chain(event).collect();
+        }
+    }
     let refused = setting::validate(name, &new.spec.value).err().map(|error| error.to_string());
     let waits = if refused.is_none() { waits_for(observed, name, now) } else { None };
     let held = setting::find(name).map_or("", |info| info.in_force(&old.spec.value)).to_owned();
@@ -55,6 +67,16 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
                 format!("a third of {NODE_LEASE_DURATION_SECONDS}, which is {most}, holds instead: raise that first")
             })
         }
+        DEFAULT_ENGINE_IMAGE => upgrade::waits_for(observed, &settings.default_engine_image, now),
+        ENGINE_ISOLATION => {
+            let differs = |volume: &&Volume| {
+                let follows = volume.spec.isolation.is_none() && volume.spec.engine_image.is_empty();
+                let wanted = crate::volume::wants_own_process(volume, &settings);
+                follows && observed.engine_of(&volume.name_any()).is_some_and(|engine| engine.spec.isolated != wanted)
+            };
+            let volumes = some(observed.volumes.iter().filter(differs).map(ResourceExt::name_any))?;
+            Some(format!("waiting for the next attachment of {volumes}"))
+        }
         RECOVERY_GENERATION => waits_for_volumes(observed, &settings),
         _ => None,
     }
@@ -77,14 +99,6 @@ fn waits_for_volumes(observed: &Observed, settings: &Settings) -> Option<String>
     };
     let volumes = some(observed.volumes.iter().filter(behind).map(ResourceExt::name_any))?;
     Some(format!("held until their records were compared with all copies: {volumes}"))
-}
-
-/// The first names, and how many there are beside them; `None` when there are none.
-fn some(mut names: impl Iterator<Item = String>) -> Option<String> {
-    let first: Vec<String> = names.by_ref().take(NAMES_MAX).collect();
-    let more = names.count();
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    (!first.is_empty()).then(|| format!("{}{more}", first.join(", ")))
 }
 
 #[cfg(test)]

@@ -22,14 +22,19 @@ use proptest::prelude::*;
 
 use crate::action::{Action, AgentCall, Kind};
 use crate::build::{agent, apply, at, member, observed, setting, volume};
-use crate::observed::{AgentIntegrity, AgentView, CallFailure, MemberMode, NodeLease, Observed, Tabled};
+use crate::observed::{
+    AgentIntegrity, AgentTrim, AgentView, CallFailure, MemberMode, NodeLease, Observed, Program, Tabled,
+};
 use crate::related;
 
 mod clones;
 mod expansion;
+mod kubernetes;
 mod placement;
 mod recovery;
 mod snapshots;
+mod stale;
+mod upkeep;
 
 const GIB: i64 = 1 << 30;
 const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
@@ -128,6 +133,9 @@ impl World {
         if let Action::Agent { node, call } = action {
             return self.call(node, call);
         }
+        if let Action::Kubernetes(write) = action {
+            return self.write_kubernetes(write);
+        }
         if let Action::PatchStatus { object, patch } = action {
             let recorded = object.kind == Kind::Volume && self.config(&object.name).is_some();
             assert!(!recorded || patch["status"].get("config").is_none(), "a plan overwrote a record: {patch}");
@@ -202,6 +210,7 @@ impl World {
                 self.agent(node).replicas.remove(name);
                 Ok(())
             }
+            AgentCall::DeleteReplica { name, .. } if !self.data[node].contains_key(name) => Ok(()),
             AgentCall::DeleteReplica { name, .. } => {
                 self.check_removal(name);
                 self.let_go(name);
@@ -210,8 +219,10 @@ impl World {
                 self.snapshots.forget(name);
                 Ok(())
             }
-            AgentCall::StartEngine { volume, replicas, allowed_hosts, .. } => {
-                self.open(node, volume, replicas, allowed_hosts)
+            AgentCall::StartEngine { volume, replicas, allowed_hosts, own_process, .. } => {
+                self.open(node, volume, replicas, allowed_hosts)?;
+                self.agent(node).engines.get_mut(volume).unwrap().program = own_process.as_deref().map(upkeep::started);
+                Ok(())
             }
             AgentCall::StopEngine { volume } => {
                 self.close(node, volume);
@@ -225,6 +236,24 @@ impl World {
             }
             AgentCall::SetRebuildLimit { bytes_per_second } => {
                 self.agent(node).rebuild_limit = *bytes_per_second;
+                Ok(())
+            }
+            AgentCall::PutImage { sha256, .. } if sha256.is_empty() => Err("another digest"),
+            AgentCall::PutImage { name, sha256, .. } => {
+                self.agent(node).software.images.insert(name.clone(), (sha256.clone(), "2.0".to_owned()));
+                Ok(())
+            }
+            AgentCall::RemoveImage(name) => {
+                self.agent(node).software.images.remove(name).map(drop).ok_or("no such image")
+            }
+            AgentCall::UseImage(name) => {
+                self.use_image(node, name);
+                Ok(())
+            }
+            AgentCall::TrimVolume { volume, id } => {
+                let done =
+                    AgentTrim { id: id.clone(), is_over: true, file_systems: 1, bytes: 4096, error: String::new() };
+                self.agent(node).engines.get_mut(volume).unwrap().trim = Some(done);
                 Ok(())
             }
             AgentCall::RecoverVolume(recovery) => self.recover(recovery),
@@ -280,8 +309,11 @@ impl World {
 
     /// Consistency rule 22.
     fn check_removal(&self, replica: &str) {
-        let object = self.truth.replicas.get(replica).expect("data of an unknown replica was removed");
-        let volume = self.truth.volumes.get(&object.spec.volume_name).expect("data without a record was removed");
+        let orphan = self.truth.orphans.get(replica);
+        let of = self.truth.replicas.get(replica).and_then(Tabled::volume).or(orphan.and_then(Tabled::volume));
+        let Some(volume) = self.truth.volumes.get(of.expect("data of an unknown replica was removed")) else {
+            return assert!(orphan.is_some_and(|orphan| orphan.spec.delete_data), "data without a record was removed");
+        };
         let status = volume.status.clone().unwrap_or_default();
         let named = status.config.as_ref().is_some_and(|config| config.names(replica));
         let aside = status.is_discarded(replica) && !crate::volume::is_purging(&status, replica);
@@ -500,14 +532,7 @@ impl World {
     }
 
     fn delete(&mut self, kind: Kind, name: &str) {
-        let object = match kind {
-            Kind::Volume => self.truth.volumes.get(name).map(Tabled::reference),
-            Kind::Replica => self.truth.replicas.get(name).map(Tabled::reference),
-            Kind::Engine => self.truth.engines.get(name).map(Tabled::reference),
-            Kind::Snapshot => self.truth.snapshots.get(name).map(Tabled::reference),
-            Kind::RecurringJob => self.truth.recurring_jobs.get(name).map(Tabled::reference),
-            _ => None,
-        };
+        let object = crate::with_kind!(kind, K => K::table(&self.truth).get(name).map(Tabled::reference));
         if let Some(object) = object {
             apply(&mut self.truth, &Action::Delete { object }, at(self.second));
         }
@@ -544,6 +569,21 @@ impl World {
             .filter(|(_, actions)| !actions.is_empty())
             .collect();
         panic!("the plans do not come to rest: {asked:#?}");
+    }
+
+    /// Reason and message of a condition of an object; empty when it has none.
+    fn says(&self, kind: Kind, name: &str, type_: &str) -> String {
+        let object = crate::with_kind!(kind, K => serde_json::json!(K::table(&self.truth).get(name)));
+        let conditions: Vec<_> = serde_json::from_value(object["status"]["conditions"].clone()).unwrap_or_default();
+        addax_api::condition::get(&conditions, type_)
+            .map(|found| format!("{}: {}", found.reason, found.message))
+            .unwrap_or_default()
+    }
+
+    fn ticks(&mut self, count: u32) {
+        for _ in 0..count {
+            self.tick();
+        }
     }
 
     fn status(&self, name: &str) -> VolumeStatus {
@@ -760,9 +800,7 @@ fn happen(world: &mut World, happening: &Happening) {
         }
         Happening::Size(gib) => world.want_size(gib * GIB),
         Happening::Fate(fate) => world.snapshots.fates.push_back(*fate),
-        Happening::Ticks(count) => (0..*count).for_each(|_| {
-            world.tick();
-        }),
+        Happening::Ticks(count) => world.ticks(*count),
         Happening::Wait(seconds) => world.second += seconds,
     }
 }

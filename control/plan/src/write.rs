@@ -101,6 +101,17 @@ pub(crate) fn event<T: Tabled>(object: &T, severity: Severity, reason: &str, mes
     Action::Event { object: object.reference(), severity, reason: reason.to_owned(), message }
 }
 
+/// How many names a message has at most.
+const NAMES_MAX: usize = 5;
+
+/// The first names, and how many there are beside them; `None` when there are none.
+pub(crate) fn some(mut names: impl Iterator<Item = String>) -> Option<String> {
+    let first: Vec<String> = names.by_ref().take(NAMES_MAX).collect();
+    let more = names.count();
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    (!first.is_empty()).then(|| format!("{}{more}", first.join(", ")))
+}
+
 /// So many seconds later.
 pub(crate) fn after(time: Timestamp, seconds: i64) -> Timestamp {
     time.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX)

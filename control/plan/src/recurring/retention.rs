@@ -34,6 +34,7 @@ pub(super) fn doomed<'a>(
         Task::SnapshotDelete => {
             beyond(observed, volume, job, there.filter(|snapshot| is_taken(snapshot)).collect(), room_for, now)
         }
+        Task::FilesystemTrim => Vec::new(),
         Task::SnapshotCleanup => {
             let orphaned =
                 |snapshot: &Snapshot| taken_by(snapshot).is_some_and(|job| observed.recurring_jobs.get(job).is_none());

@@ -69,6 +69,9 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
         pass.actions.push(Action::RequeueAt(write::after(until, 1)));
         return None;
     }
+    if job.spec.task == Task::FilesystemTrim {
+        pass.new.spec.trim = format!("job-{}", suffix(&[&run.job, &number.to_string()], name::REPLICA_SUFFIX_LEN));
+    }
     if job.spec.task == Task::Snapshot {
         if let Some(why) = no_snapshots(pass) {
             end(pass, job, &mut run, JobPhase::Skipped, why.to_owned());
@@ -94,6 +97,9 @@ fn no_snapshots(pass: &Pass<'_>) -> Option<&'static str> {
 /// Does what is left of a run that is under way.
 fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
     let until = write::after(run.since.as_ref().map_or(pass.now, |since| since.0), RUN_SECONDS);
+    if job.spec.task == Task::FilesystemTrim {
+        return follow_trim(pass, job, run, until);
+    }
     let observed = pass.observed;
     let wish = observed.snapshots.get(&run.snapshot).filter(|_| !run.snapshot.is_empty());
     let taken = wish.is_some_and(|wish| wish.status.as_ref().is_some_and(SnapshotStatus::is_taken));
@@ -130,6 +136,18 @@ fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
     } else if taken || run.snapshot.is_empty() {
         end(pass, job, run, JobPhase::Done, String::new());
     }
+}
+
+/// Waits for the answer to the volume's latest trim: the run's own, or one that has taken its place.
+fn follow_trim(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun, until: Timestamp) {
+    let (phase, message) = match pass.status().trim.clone().filter(|done| done.id == pass.new.spec.trim) {
+        None if pass.now < until => return pass.actions.push(Action::RequeueAt(until)),
+        None => (JobPhase::Failed, format!("the trim has not ended within {RUN_SECONDS} s")),
+        Some(done) if !done.error.is_empty() => (JobPhase::Failed, done.error),
+        Some(done) if !done.skipped.is_empty() => (JobPhase::Skipped, done.skipped),
+        Some(_) => (JobPhase::Done, String::new()),
+    };
+    end(pass, job, run, phase, message);
 }
 
 fn too_late(why: &str) -> String {

@@ -18,7 +18,7 @@ pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str,
     if !ready || !scheduler.observed.is_alive(name, scheduler.now) {
         return Err(Refusal::NodeNotReady);
     }
-    if !node.spec.allow_scheduling {
+    if !node.spec.allow_scheduling || node.is_cordoned() {
         return Err(Refusal::NodeSchedulingDisabled);
     }
     let missing = missing_tags(request.node_selector, &node.spec.tags);
@@ -32,9 +32,9 @@ pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str,
         return Err(Refusal::NodeHoldsCopy);
     }
     if !request.may_share.zone
-        && request.beside.iter().any(|place| zone(scheduler.observed, &place.node) == node.spec.zone)
+        && request.beside.iter().any(|place| zone(scheduler.observed, &place.node) == node.zone())
     {
-        return Err(Refusal::ZoneHoldsCopy(node.spec.zone.clone()));
+        return Err(Refusal::ZoneHoldsCopy(node.zone().to_owned()));
     }
     if node.spec.disks.is_empty() {
         return Err(Refusal::NoDisk);
@@ -87,7 +87,7 @@ fn candidate<'a>(
         maximum: status.storage_maximum,
         available: status.storage_available,
         reserved: spec.storage_reserved.saturating_add(status.storage_unmanaged),
-        scheduled: scheduler.scheduled(node, disk),
+        scheduled: scheduler.scheduled(node, disk, status.cluster_size),
         no_overcommit: status.no_overcommit,
     }
 }

@@ -3,6 +3,8 @@
 //! The same measure chooses the place of a new copy, decides whether a copy moves, and which one goes when there are too many.
 //! Since a copy moves only when that makes it smaller, moves come to an end.
 
+use addax_api::Node;
+
 use super::filter::percent;
 use super::{Place, Request};
 use crate::observed::Observed;
@@ -25,39 +27,57 @@ pub struct Flaws {
 impl Flaws {
     /// Of the copies that the request names.
     pub fn of(observed: &Observed, request: &Request<'_>) -> Self {
-        let mut flaws = Self { remote: request.local.is_some(), ..Self::default() };
-        for (index, place) in request.beside.iter().enumerate() {
-            flaws.add(observed, request, &request.beside[..index], place, 0);
-        }
-        flaws
+        Beside::new(observed, request).flaws
     }
 
     /// Of these and a new one, whose disk is yet to get the volume and its snapshots.
     pub fn with(observed: &Observed, request: &Request<'_>, new: &Place) -> Self {
+        Beside::new(observed, request).with(observed.nodes.get(&new.node), &new.node, &new.disk)
+    }
+}
+
+/// The copies that a request names, looked up once for all places that are tried beside them.
+pub(super) struct Beside<'a> {
+    request: &'a Request<'a>,
+    zones: Vec<&'a str>,
+    flaws: Flaws,
+    /// Bytes that a new copy brings to its disk.
+    coming: i64,
+}
+
+impl<'a> Beside<'a> {
+    pub(super) fn new(observed: &'a Observed, request: &'a Request<'a>) -> Self {
+        let flaws = Flaws { remote: request.local.is_some(), ..Flaws::default() };
+        let mut beside = Self { request, zones: Vec::new(), flaws, coming: 0 };
+        for place in &request.beside {
+            beside.flaws = beside.with(observed.nodes.get(&place.node), &place.node, &place.disk);
+            beside.zones.push(zone(observed, &place.node));
+        }
         let snapshots = observed.snapshots.of_volume(request.volume).filter_map(|snapshot| snapshot.status.as_ref());
-        let coming = snapshots.map(|status| status.allocated_bytes).fold(request.size, i64::saturating_add);
-        let mut flaws = Self::of(observed, request);
-        flaws.add(observed, request, &request.beside, new, coming);
-        flaws
+        beside.coming = snapshots.map(|status| status.allocated_bytes).fold(request.size, i64::saturating_add);
+        beside
     }
 
-    fn add(&mut self, observed: &Observed, request: &Request<'_>, others: &[Place], place: &Place, coming: i64) {
-        let own_zone = zone(observed, &place.node);
-        for other in others {
-            self.shared_nodes += usize::from(other.node == place.node);
-            self.shared_zones += usize::from(zone(observed, &other.node) == own_zone);
-            self.shared_disks += usize::from(other == place);
+    /// The flaws with one more copy.
+    pub(super) fn with(&self, object: Option<&Node>, node: &str, disk: &str) -> Flaws {
+        let mut flaws = self.flaws;
+        for (other, zone) in self.request.beside.iter().zip(&self.zones) {
+            flaws.shared_nodes += usize::from(other.node == node);
+            flaws.shared_zones += usize::from(*zone == object.map_or("", Node::zone));
+            flaws.shared_disks += usize::from(other.node == node && other.disk == disk);
         }
-        self.remote &= request.local != Some(place.node.as_str());
-        let disk = observed.nodes.get(&place.node).and_then(|node| node.status.as_ref()?.disk_status.get(&place.disk));
-        self.pressed += usize::from(request.pressure.zip(disk).is_some_and(|(most, disk)| {
+        flaws.remote &= self.request.local != Some(node);
+        let limit =
+            self.request.pressure.and_then(|most| Some((most, object?.status.as_ref()?.disk_status.get(disk)?)));
+        flaws.pressed += usize::from(limit.is_some_and(|(most, disk)| {
             let used = disk.storage_maximum.saturating_sub(disk.storage_available);
-            used.saturating_add(coming) > percent(disk.storage_maximum, most)
+            used.saturating_add(self.coming) > percent(disk.storage_maximum, most)
         }));
+        flaws
     }
 }
 
 /// The node's zone; empty when it has none.
 pub(super) fn zone<'a>(observed: &'a Observed, node: &str) -> &'a str {
-    observed.nodes.get(node).map_or("", |node| &node.spec.zone)
+    observed.nodes.get(node).map_or("", Node::zone)
 }

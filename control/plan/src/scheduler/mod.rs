@@ -141,7 +141,7 @@ impl<'a> Scheduler<'a> {
     pub fn place(&mut self, request: &Request<'_>) -> Result<Place, NoPlace> {
         let mut refusals = Vec::new();
         let mut fit = Vec::new();
-        for (node, object) in self.observed.nodes.names().filter_map(|name| self.observed.nodes.get_key(name)) {
+        for (node, object) in self.observed.nodes.entries() {
             if !request.is_about(|place| place.node == node) {
                 continue;
             }
@@ -153,7 +153,7 @@ impl<'a> Scheduler<'a> {
             for (disk, spec) in object.spec.disks.iter().filter(|(disk, _)| is_about(disk)) {
                 let status = object.status.as_ref().and_then(|status| status.disk_status.get(disk));
                 match filter::disk(self, request, node, disk, spec, status) {
-                    Ok(candidate) => fit.push(candidate),
+                    Ok(candidate) => fit.push((object, candidate)),
                     Err(reason) => refusals.push(Refused::disk(node, disk, reason)),
                 }
             }
@@ -197,11 +197,9 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Bytes of all copies placed on the disk: those of the snapshot, and those of this pass.
-    fn scheduled(&self, node: &str, disk: &str) -> i64 {
-        let status = self.observed.nodes.get(node).and_then(|node| node.status.as_ref()?.disk_status.get(disk));
-        let cluster = status.map_or(0, |status| status.cluster_size);
-        let present = self.observed.replicas.on_node(node).filter(|copy| copy.spec.disk_id == disk);
-        let present = present.map(|copy| whole_clusters(copy.spec.size, cluster));
+    fn scheduled(&self, node: &str, disk: &str, cluster: i64) -> i64 {
+        let present = self.observed.replicas.promised(node, disk);
+        let present = present.map(|(size, count)| whole_clusters(size, cluster).saturating_mul(count));
         let placed =
             self.placed.iter().filter(|(place, _)| place.node == node && place.disk == disk).map(|(_, size)| *size);
         present.chain(placed).fold(0_i64, i64::saturating_add)

@@ -1,30 +1,33 @@
 //! Which of the disks that can take a copy gets it.
 
-use super::{Candidate, Flaws, Place, Request, Scheduler};
+use addax_api::Node;
+
+use super::flaws::Beside;
+use super::{Candidate, Place, Request, Scheduler};
 use crate::hash::hash;
 
 /// The best place, or none if there is no candidate.
-pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[Candidate<'_>]) -> Option<Place> {
-    let place = |disk: &Candidate<'_>| Place { node: disk.node.to_owned(), disk: disk.disk.to_owned() };
-    let best = fit.iter().min_by_key(|disk| {
-        let flaws = Flaws::with(scheduler.observed, request, &place(disk));
-        let node = utilisation(request.size, &of_node(scheduler, disk.node));
-        let own = utilisation(request.size, &[(disk.scheduled, disk.maximum)]);
-        (flaws, node, own, hash(&[request.volume, disk.node, disk.disk]))
+pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[(&Node, Candidate<'_>)]) -> Option<Place> {
+    let beside = Beside::new(scheduler.observed, request);
+    let (_, best) = fit.iter().min_by_key(|(node, disk)| {
+        let flaws = beside.with(Some(node), disk.node, disk.disk);
+        let own = [(disk.scheduled, disk.maximum)];
+        let others = node.status.iter().flat_map(|status| &status.disk_status).filter(|(name, _)| *name != disk.disk);
+        let others = others
+            .map(|(name, other)| (scheduler.scheduled(disk.node, name, other.cluster_size), other.storage_maximum));
+        (
+            flaws,
+            utilisation(request.size, others.chain(own)),
+            utilisation(request.size, own),
+            hash(&[request.volume, disk.node, disk.disk]),
+        )
     })?;
-    Some(place(best))
+    Some(Place { node: best.node.to_owned(), disk: best.disk.to_owned() })
 }
 
-/// The scheduled and the whole size of every disk of a node.
-fn of_node(scheduler: &Scheduler<'_>, node: &str) -> Vec<(i64, i64)> {
-    let status = scheduler.observed.nodes.get(node).and_then(|node| node.status.as_ref());
-    let disks = status.into_iter().flat_map(|status| &status.disk_status);
-    disks.map(|(name, disk)| (scheduler.scheduled(node, name), disk.storage_maximum)).collect()
-}
-
-/// How much would be promised with one copy more, in thousandths of the capacity.
-fn utilisation(need: i64, disks: &[(i64, i64)]) -> i128 {
-    let scheduled: i128 = disks.iter().map(|(scheduled, _)| i128::from(*scheduled)).sum();
-    let maximum: i128 = disks.iter().map(|(_, maximum)| i128::from(*maximum)).sum();
-    (scheduled + i128::from(need)) * 1000 / maximum.max(1)
+/// How much would be promised with one copy more, in thousandths of the capacity; disks are their scheduled and whole sizes.
+fn utilisation(need: i64, disks: impl IntoIterator<Item = (i64, i64)>) -> i128 {
+    let add = |sum: (i128, i128), (scheduled, maximum)| (sum.0 + i128::from(scheduled), sum.1 + i128::from(maximum));
+    let (scheduled, maximum) = disks.into_iter().fold((i128::from(need), 0), add);
+    scheduled * 1000 / maximum.max(1)
 }

@@ -16,7 +16,7 @@ use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_REPLICAS_READY, Endpoint, Frontend, VolumeConfig, VolumeState};
 use addax_api::{DesiredState, Engine, EngineSpec, InstanceState, ReplicaAddress, ResourceExt, condition, name};
 
-use super::{Pass, members, revert, state_of};
+use super::{Pass, members, process, revert, state_of};
 use crate::action::{Action, Object};
 use crate::observed::Tabled;
 use crate::{balance, replenish, write};
@@ -75,7 +75,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         pass.set_condition(CONDITION_REPLICAS_READY, false, "NodeDown", &message);
         return;
     }
-    if !replicas_ready(pass, config) {
+    if !replicas_ready(pass, config) || process::lacks_image(pass).is_some() {
         return;
     }
     let spec = EngineSpec {
@@ -88,7 +88,8 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         uuid: pass.old.uid().unwrap_or_default(),
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,
-        image: String::new(),
+        isolated: process::wants_own_process(pass.old, &pass.settings),
+        image: pass.new.spec.engine_image.clone(),
     };
     let engine_name = name::engine_name(pass.name);
     let mut engine = Engine::new(&engine_name, spec);

@@ -32,8 +32,10 @@ mod events;
 mod expand;
 mod integrity;
 mod members;
+mod process;
 mod recovery;
 mod revert;
+mod trim;
 
 use std::collections::BTreeMap;
 
@@ -55,6 +57,7 @@ use crate::{balance, offline, recurring, replenish, write};
 pub(crate) use attach::address_of;
 pub(crate) use create::give_up_at;
 pub(crate) use members::serving;
+pub(crate) use process::wants_own_process;
 pub(crate) use recovery::{held, is_purging};
 pub(crate) use revert::is_reverting_to;
 
@@ -114,6 +117,7 @@ impl<'a> Pass<'a> {
         if !self.old.is_deleting() {
             write::hold(&mut self.new.metadata);
             self.attachment();
+            self.status().kubernetes = self.observed.kubernetes.workload(self.old);
         }
         revert::answer(self);
         if recovery::step(self) == recovery::Course::Held {
@@ -126,6 +130,8 @@ impl<'a> Pass<'a> {
                 self.set_condition(CONDITION_INITIALISED, true, "Recorded", "");
                 members::step(self, &config);
                 attach::step(self, &config);
+                process::step(self);
+                trim::step(self);
                 revert::go_on(self, &config);
                 expand::step(self, &config);
                 integrity::step(self, &config);

@@ -42,7 +42,7 @@ impl World {
     }
 
     /// A volume with its copies on just these nodes.
-    fn declare_on(&mut self, name: &str, nodes: &[&str], change: impl FnOnce(&mut VolumeSpec)) {
+    pub(super) fn declare_on(&mut self, name: &str, nodes: &[&str], change: impl FnOnce(&mut VolumeSpec)) {
         NODES.iter().for_each(|node| self.edit_node(node, |spec| spec.allow_scheduling = nodes.contains(node)));
         self.declare(name, |spec| {
             spec.number_of_replicas = nodes.len() as u32;

@@ -1,0 +1,220 @@
+//! Admission: what is completed and what is refused beyond the schemas and their CEL rules.
+//!
+//! The managers' webhooks and the embedded API server both decide here. A request may need one other object
+//! ([`Request::needs`]), which the caller reads from the API itself: no old cache refuses anything.
+//!
+//! *Invariants.* Nothing here keeps data safe or the controllers running; it only says at once what a status would say later.
+//! What managers create and change, a write of a status, and a change that leaves a fault as it was, always pass. So does the
+//! removal of a finalizer: admission never stands in the way of a repair.
+
+use addax_api::engine_image::CONDITION_IN_USE;
+use addax_api::kubernetes::FIELD_MANAGER;
+use addax_api::node::CONDITION_READY;
+use addax_api::{EngineImage, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, Volume, condition, setting};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::observed::Tabled;
+use crate::recurring::schedule::Schedule;
+use crate::write::some;
+
+/// A creation, change or deletion of an object of `addax.io/v1alpha1`.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'a> {
+    /// The object before; null for a creation.
+    pub old: &'a Value,
+    /// The object after; null for a deletion. Before the schema has seen it, it may be anything.
+    pub new: &'a Value,
+    /// Who writes.
+    pub field_manager: &'a str,
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+impl Request<'_> {
+    /// The other object that the decision rests on: its plural and its name.
+    pub fn needs(&self) -> Option<(&'static str, &str)> {
+        match (text(&self.old["kind"]), text(&self.new["kind"])) {
+            ("", "Volume") => Some(("snapshots", self.new["spec"]["source"]["snapshot"].as_str()?)),
+            ("Replica", "") => Some(("volumes", self.old["spec"]["volumeName"].as_str()?)),
+            _ => None,
+        }
+    }
+
+    /// What a new object is completed with, as a JSON merge patch. `other` is what it [needs](Self::needs), or null.
+    pub fn mutate(&self, other: &Value) -> Option<Value> {
+        let label = |label: &str, value: &Value| {
+            addax_api::name::validate_node_name(text(value))
+                .is_ok()
+                .then(|| json!({"metadata": {"labels": {label: value}}}))
+        };
+        let new = Some(self.new).filter(|_| self.old.is_null())?;
+        match text(&new["kind"]) {
+            "Volume" if new["spec"]["size"].is_null() => {
+                Some(json!({"spec": {"size": other["status"]["size"].as_i64()?}}))
+            }
+            "Snapshot" | "VolumeAttachment" => label(LABEL_VOLUME, &new["spec"]["volume"]),
+            "Node" => label(LABEL_NODE, &new["metadata"]["name"]),
+            _ => None,
+        }
+    }
+
+    /// Why it is refused, if it is.
+    pub fn refusal(&self, other: &Value) -> Option<String> {
+        if self.new.is_null() {
+            return loss(self.old, other);
+        }
+        let known = if self.old.is_null() { Vec::new() } else { faults(self.old, other) };
+        faults(self.new, other).into_iter().find(|fault| self.field_manager != FIELD_MANAGER && !known.contains(fault))
+    }
+}
+
+fn faults(object: &Value, other: &Value) -> Vec<String> {
+    let (spec, namespace) = (&object["spec"], text(&object["metadata"]["namespace"]));
+    let mut faults = Vec::new();
+    if namespace != NAMESPACE {
+        faults.push(format!("metadata.namespace: '{namespace}' must be '{NAMESPACE}': nobody looks at any other"));
+    }
+    match text(&object["kind"]) {
+        "Volume" => {
+            faults.extend(bad_hosts("spec", spec));
+            let sizes = spec["size"].as_i64().zip(other["status"]["size"].as_i64()).filter(|(own, least)| own < least);
+            faults.extend(
+                sizes.map(|(own, least)| format!("spec.size: {own} must be at least {least}, the size of its source")),
+            );
+        }
+        "VolumeAttachment" => {
+            for (id, ticket) in spec["tickets"].as_object().into_iter().flatten() {
+                faults.extend(bad_hosts(&format!("spec.tickets[{id}].parameters"), &ticket["parameters"]));
+            }
+        }
+        "Node" => faults.extend(Node::deserialize(object).iter().flat_map(bad_disks)),
+        "RecurringJob" => faults.extend(Schedule::parse(text(&spec["schedule"]), text(&spec["timeZone"])).err()),
+        "Setting" => {
+            let unknown = Some(text(&object["metadata"]["name"])).filter(|name| setting::find(name).is_none());
+            faults.extend(unknown.map(|name| {
+                format!("metadata.name: there is no setting '{name}'; `addax setting list` has those that exist")
+            }));
+        }
+        _ => {}
+    }
+    faults
+}
+
+fn bad_hosts(path: &str, parent: &Value) -> Vec<String> {
+    let hosts = parent["allowedHosts"].as_array().into_iter().flatten().map(text);
+    let bad = hosts.filter(|host| !host.starts_with("nqn.") || host.len() < 11);
+    bad.map(|host| format!("{path}.allowedHosts: '{host}' must be an NQN such as nqn.2014-08.org.example:host"))
+        .collect()
+}
+
+fn bad_disks(node: &Node) -> Vec<String> {
+    let mut faults = Vec::new();
+    for (name, disk) in &node.spec.disks {
+        let (place, reserved) = (disk.place(), disk.storage_reserved);
+        if disk.nvme.is_none() && !place.starts_with('/') {
+            faults.push(format!("spec.disks[{name}].path: '{place}' must be absolute"));
+        }
+        if let Some((twin, _)) = node.spec.disks.iter().find(|(other, twin)| *other < name && twin.place() == place) {
+            faults.push(format!("spec.disks[{name}]: '{place}' is also disk {twin}; a device can be one disk only"));
+        }
+        let found = node.status.as_ref().and_then(|status| status.disk_status.get(name));
+        let size = found.map_or(0, |found| found.storage_maximum).max(disk.size);
+        if size > 0 && reserved > size {
+            faults.push(format!(
+                "spec.disks[{name}].storageReserved: {reserved} must be at most {size}, the size of the disk"
+            ));
+        }
+    }
+    faults
+}
+
+/// What a deletion would take away that is needed.
+fn loss(object: &Value, other: &Value) -> Option<String> {
+    let name = text(&object["metadata"]["name"]);
+    match text(&object["kind"]) {
+        _ if object["metadata"].get("deletionTimestamp").is_some() => None,
+        "Replica" => {
+            let volume = Volume::deserialize(other).ok().filter(|volume| !volume.is_deleting())?;
+            let of = text(&other["metadata"]["name"]);
+            (volume.status?.config?.in_sync == [name]).then(|| {
+                format!(
+                    "{name} is the last copy of volume {of} that has every write: delete the volume, or evict the disk"
+                )
+            })
+        }
+        "Node" => {
+            let status = Node::deserialize(object)
+                .ok()?
+                .status
+                .filter(|status| condition::is_true(&status.conditions, CONDITION_READY))?;
+            let copies = some(status.disk_status.into_values().flat_map(|disk| disk.scheduled_replicas.into_keys()))?;
+            Some(format!("node {name} is ready and holds {copies}: `addax node evict {name}` moves them first"))
+        }
+        "EngineImage" => {
+            let conditions = EngineImage::deserialize(object).ok()?.status?.conditions;
+            let users = condition::get(&conditions, CONDITION_IN_USE).filter(|used| used.status == true.into())?;
+            Some(format!("engine image {name} is used by {}", users.message))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(kind: &str, spec: Value) -> Value {
+        json!({"apiVersion": "addax.io/v1alpha1", "kind": kind, "metadata": {"name": "x", "namespace": NAMESPACE}, "spec": spec})
+    }
+
+    #[test]
+    fn a_fault_is_refused_when_it_is_new_and_never_stands_in_the_way_of_a_repair() {
+        for (kind, spec, words) in [
+            ("Volume", json!({"allowedHosts": ["h"]}), "must be an NQN"),
+            ("Volume", json!({"size": 1}), "at least 2"),
+            ("VolumeAttachment", json!({"tickets": {"t": {"parameters": {"allowedHosts": ["nqn."]}}}}), "tickets[t]"),
+            ("Node", json!({"disks": {"a": {"path": "a"}}}), "absolute"),
+            ("Node", json!({"disks": {"a": {"path": "/a"}, "b": {"path": "/a"}}}), "also disk a"),
+            ("Node", json!({"disks": {"a": {"path": "/a", "size": 1, "storageReserved": 2}}}), "at most 1"),
+            ("RecurringJob", json!({"schedule": "@daily", "timeZone": "Moon"}), "Moon"),
+            ("Setting", json!({}), "no setting 'x'"),
+        ] {
+            let (bad, source) = (object(kind, spec), json!({"status": {"size": 2}}));
+            let refusal = |old, new, field_manager| Request { old, new, field_manager }.refusal(&source);
+            assert!(refusal(&Value::Null, &bad, "").unwrap().contains(words), "{bad}");
+            assert_eq!(
+                refusal(&bad, &bad, "").or(refusal(&bad, &Value::Null, "")).or(refusal(
+                    &Value::Null,
+                    &bad,
+                    FIELD_MANAGER
+                )),
+                None
+            );
+        }
+    }
+
+    #[test]
+    fn the_last_copy_goes_with_its_volume_only() {
+        let request =
+            Request { old: &object("Replica", json!({"volumeName": "v"})), new: &Value::Null, field_manager: "" };
+        assert_eq!(request.needs(), Some(("volumes", "v")));
+        let is_refused =
+            |volume| request.refusal(&json!(crate::build::observed().with(volume).volumes.get("v"))).is_some();
+        let volume = |name, copies| crate::build::volume(name).in_sync(copies);
+        let cases =
+            [volume("v", &["x"]), volume("v", &["x", "y"]), volume("v", &["x"]).deleting(), volume("w", &["x"])];
+        assert_eq!(cases.map(is_refused), [true, false, false, false]);
+    }
+
+    #[test]
+    fn a_clone_gets_the_size_of_its_snapshot_unless_it_has_one() {
+        let patch = |spec| {
+            Request { old: &Value::Null, new: &object("Volume", spec), field_manager: "" }
+                .mutate(&json!({"status": {"size": 2}}))
+        };
+        assert_eq!((patch(json!({})), patch(json!({"size": 3}))), (Some(json!({"spec": {"size": 2}})), None));
+    }
+}

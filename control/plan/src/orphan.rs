@@ -1,0 +1,114 @@
+//! Orphan: data of a replica without a Replica object is shown, and removed when somebody wants that.
+//!
+//! *Invariants* (consistency rule 22). What a record names, an operator has set aside, or a clone rests on is never removed.
+//! Without an operator's word data goes only by the record of a complete volume, which is read once more just before, and
+//! against which the agent holds what the replica itself knows.
+
+use addax_api::orphan::CONDITION_KEPT;
+use addax_api::{InstanceState, NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
+use jiff::Timestamp;
+
+use crate::action::{Action, AgentCall, CallTarget, DeleteBy, Object};
+use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
+use crate::replica::{is_discarded, judged_by, record_names};
+use crate::{source, volume, write};
+
+/// Makes the objects for what the node's agent holds beside the Replicas.
+pub(crate) fn find(observed: &Observed, node: &str, agent: &AgentView) -> Vec<Action> {
+    let is_unknown = |name: &str| observed.replicas.get(name).is_none() && observed.orphans.get(name).is_none();
+    let create = |(name, seen): (&String, &AgentReplica)| {
+        let spec = OrphanSpec {
+            volume_name: seen.volume.clone(),
+            node_id: node.to_owned(),
+            disk_id: seen.disk.clone(),
+            delete_data: false,
+        };
+        let mut orphan = Orphan::new(name, spec);
+        orphan.metadata.namespace = Some(NAMESPACE.to_owned());
+        Action::Create(Box::new(Object::Orphan(orphan)))
+    };
+    agent.replicas.iter().filter(|(name, _)| is_unknown(name)).map(create).collect()
+}
+
+/// What is to be done for an orphan now.
+pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
+    let Some(old) = observed.orphans.get(name).filter(|orphan| !orphan.is_deleting()) else { return Vec::new() };
+    let node = old.spec.node_id.as_str();
+    let agent = observed.agent(node);
+    let seen = agent.and_then(|agent| agent.replicas.get(name));
+    let is_gone = if agent.is_some() { seen.is_none() } else { observed.nodes.get(node).is_none() };
+    if is_gone || observed.replicas.get(name).is_some() {
+        return vec![Action::Delete { object: old.reference() }];
+    }
+    let mut more = Vec::new();
+    let (reason, message) =
+        match agent.zip(seen).map(|(agent, seen)| (agent, seen, judge(observed, old, &seen.volume, now))) {
+            None => ("NodeDown", format!("node {node} does not answer")),
+            Some((_, _, Fate::Stays(reason, message))) => (reason, message),
+            Some((_, _, Fate::GoesAt(due))) => {
+                more.push(Action::RequeueAt(due));
+                ("Grace", format!("it is removed at {due:.0}"))
+            }
+            Some((agent, seen, Fate::Goes(record))) => {
+                let call = AgentCall::DeleteReplica { name: name.to_owned(), disk: seen.disk.clone(), record };
+                let asked = agent.ask(node, call, now);
+                if matches!(asked, Action::Agent { .. }) {
+                    let volume = observed.volumes.get(&seen.volume).map(Tabled::reference);
+                    let confirmed =
+                        volume.into_iter().chain([old.reference()]).map(|object| Action::Confirm { object });
+                    return confirmed.chain([asked]).collect();
+                }
+                more.push(asked);
+                let failure = agent.failures.get(&CallTarget::Replica(name.to_owned()));
+                ("AgentRefused", failure.map(|failure| failure.message.clone()).unwrap_or_default())
+            }
+        };
+    let mut new = old.clone();
+    // A wish that stood would be carried out when nobody thinks of it any more.
+    new.spec.delete_data &= reason == "AgentRefused";
+    let status = new.status.get_or_insert_default();
+    status.size = seen.map_or(status.size, |seen| seen.size_bytes);
+    condition::set(&mut status.conditions, CONDITION_KEPT, true, reason, &message, now);
+    [write::patches(old, &new), more].concat()
+}
+
+enum Fate {
+    Stays(&'static str, String),
+    GoesAt(Timestamp),
+    /// By this record, or by an operator's word.
+    Goes(Option<Box<DeleteBy>>),
+}
+
+fn judge(observed: &Observed, orphan: &Orphan, of: &str, now: Timestamp) -> Fate {
+    let (name, volume) = (orphan.name_any(), observed.volumes.get(of));
+    if volume.is_some_and(|volume| record_names(volume, &name) || is_discarded(volume, &name)) {
+        return Fate::Stays("InUse", format!("the status of volume {of} names it"));
+    }
+    if let Some(message) = source::keeps(observed, &name) {
+        return Fate::Stays("Cloned", message);
+    }
+    if orphan.spec.delete_data {
+        return Fate::Goes(None);
+    }
+    let by_hand = format!("`addax orphan delete {name}` removes it");
+    let trusted = volume.filter(|volume| volume::held(volume).is_none());
+    let Some((volume, by)) = trusted.and_then(|volume| Some((volume, judged_by(volume, &name)?))) else {
+        return Fate::Stays("NoRecord", format!("it may be all that is left of volume {of}; {by_hand}"));
+    };
+    let settings = observed.settings_in_force();
+    if !settings.orphan_auto_deletion {
+        return Fate::Stays("NotAsked", by_hand);
+    }
+    // The record of a detached volume names lost copies too.
+    let lives = |copy: &&Replica| {
+        volume::state_of(copy) == InstanceState::Running && observed.is_alive(&copy.spec.node_id, now)
+    };
+    if by.record.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(lives).count()
+        < volume.spec.number_of_replicas as usize
+    {
+        return Fate::Stays("VolumeDegraded", format!("volume {of} lacks copies; {by_hand}"));
+    }
+    let found_at = orphan.creation_timestamp().map_or(now, |time| time.0);
+    let due = write::after(found_at, settings.orphan_auto_deletion_grace_seconds);
+    if now < due { Fate::GoesAt(due) } else { Fate::Goes(Some(Box::new(by))) }
+}

@@ -1,0 +1,56 @@
+//! SupportBundle: each node adds its own part; the owner says when nobody is waited for any more, and deletes it in time.
+//!
+//! *When things fail.* A bundle is wanted when things are broken: nodes that are down are named, and the others waited for no
+//! longer than [`WAIT_SECONDS`].
+
+use addax_api::support_bundle::{CONDITION_READY, part_name};
+use addax_api::{ConditionStatus, condition};
+use jiff::Timestamp;
+
+use crate::action::Action;
+use crate::observed::{Observed, Tabled};
+use crate::write::{self, some};
+
+/// How long a node that lives may take for its part, in seconds.
+const WAIT_SECONDS: i64 = 45;
+
+/// Adds the node's part to the bundles that wait for it.
+pub(crate) fn contribute(observed: &Observed, node: &str) -> Vec<Action> {
+    let mut actions = Vec::new();
+    for (name, old) in observed.support_bundles.entries() {
+        let mut new = old.clone();
+        let status = new.status.get_or_insert_default();
+        if !condition::is_true(&status.conditions, CONDITION_READY)
+            && status.parts.insert(node.to_owned(), part_name(name, node)).is_none()
+        {
+            actions.push(Action::Collect { bundle: old.reference(), node: node.to_owned() });
+            actions.extend(write::patches(old, &new));
+        }
+    }
+    actions
+}
+
+/// What is to be done for a bundle now.
+pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
+    let Some(old) = observed.support_bundles.get(name).filter(|bundle| !bundle.is_deleting()) else {
+        return Vec::new();
+    };
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    let ready = condition::get(&status.conditions, CONDITION_READY);
+    let since = ready.map_or(now, |ready| ready.last_transition_time.0);
+    if ready.is_some_and(|ready| ready.status == ConditionStatus::True) {
+        let due = write::after(since, old.spec.ttl_seconds);
+        return vec![if now < due { Action::RequeueAt(due) } else { Action::Delete { object: old.reference() } }];
+    }
+    let missing = || observed.nodes.names().filter(|node| !status.parts.contains_key(*node));
+    let due = write::after(since, WAIT_SECONDS);
+    let waits = now < due && missing().any(|node| observed.is_alive(node, now));
+    let (reason, message) = match some(missing().map(str::to_owned)) {
+        None => ("Complete", String::new()),
+        Some(_) if waits => ("Collecting", "the nodes are asked".to_owned()),
+        Some(nodes) => ("Partial", format!("nothing came from {nodes}")),
+    };
+    condition::set(&mut status.conditions, CONDITION_READY, !waits, reason, &message, now);
+    write::patches(old, &new).into_iter().chain(waits.then_some(Action::RequeueAt(due))).collect()
+}

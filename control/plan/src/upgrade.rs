@@ -1,0 +1,186 @@
+//! Other versions: when a node's data plane is replaced, and whether a cluster is fit for another release.
+//!
+//! *Rules.* Nodes change over to the image of the setting one after the other, by name, each by its own manager. One begins when
+//! the image has stayed up on those before it, and no volume that it has a part in is being opened or mended, or the setting's time is
+//! over: the image that runs may be why they never are. A node on which the image does not come up goes back, and holds up those behind it.
+//!
+//! *Invariant.* None of this is what keeps data safe: to a volume it is the crash of a process. It keeps pauses short.
+
+use addax_api::engine::Mode;
+use addax_api::instance_manager::CONDITION_CURRENT;
+use addax_api::node::CONDITION_READY;
+use addax_api::volume::Robustness;
+use addax_api::{ConditionStatus, Engine, InstanceManagerStatus, InstanceState, Replica, ResourceExt, condition};
+use jiff::Timestamp;
+
+use crate::action::{Action, AgentCall};
+use crate::observed::{AgentView, Observed, Tabled};
+use crate::volume::{held, state_of};
+use crate::write::{self, some};
+use crate::{engine_image, replenish};
+
+/// The nodes that live and can change over, by name.
+fn nodes(
+    observed: &Observed,
+    now: Timestamp,
+) -> impl Iterator<Item = (&str, &InstanceManagerStatus, &addax_api::Condition)> {
+    observed.instance_managers.entries().filter(move |(node, _)| observed.is_alive(node, now)).filter_map(
+        |(node, object)| {
+            let status = object.status.as_ref().filter(|status| status.current_state == InstanceState::Running)?;
+            Some((node, status, condition::get(&status.conditions, CONDITION_CURRENT)?))
+        },
+    )
+}
+
+/// What it waits for that all nodes run the image.
+pub(crate) fn waits_for(observed: &Observed, image: &str, now: Timestamp) -> Option<String> {
+    let (node, _, current) = nodes(observed, now).find(|(_, status, _)| status.image != image)?;
+    Some(format!(
+        "waiting for node {node}: {}",
+        if current.message.is_empty() { "it has not begun" } else { &current.message }
+    ))
+}
+
+/// Has the node change over when it is its turn, and says how far that is.
+pub(crate) fn step(
+    observed: &Observed,
+    node: &str,
+    agent: &AgentView,
+    status: &mut InstanceManagerStatus,
+    now: Timestamp,
+) -> Option<Action> {
+    let Some(program) = &agent.software.program else {
+        condition::remove(&mut status.conditions, CONDITION_CURRENT);
+        return None;
+    };
+    status.image.clone_from(&program.proven);
+    let image = observed.settings_in_force().default_engine_image;
+    let call = (program.wanted != image).then(|| agent.ask(node, AgentCall::UseImage(image.clone()), now));
+    let is_current = program.proven == image && program.running == image;
+    let (reason, message, action) = if is_current {
+        ("Current", String::new(), call)
+    } else if call.is_none() && !program.error.is_empty() {
+        ("Failed", program.error.clone(), None)
+    } else if let Some(why) =
+        call.as_ref().filter(|_| program.proven != image).and_then(|_| obstacle(observed, node, &image, now))
+    {
+        ("Waiting", why, Some(Action::RequeueAt(write::after(now, 1))))
+    } else {
+        ("Replacing", "its data plane is being replaced, or has yet to stay up".to_owned(), call)
+    };
+    condition::set(&mut status.conditions, CONDITION_CURRENT, is_current, reason, &message, now);
+    action
+}
+
+fn obstacle(observed: &Observed, node: &str, image: &str, now: Timestamp) -> Option<String> {
+    if let Some(why) = engine_image::lacks(observed, node, image) {
+        return Some(why);
+    }
+    let line = || nodes(observed, now).take_while(|(other, ..)| *other <= node);
+    if let Some((other, ..)) = line().filter(|(other, status, _)| *other != node && status.image != image).last() {
+        return Some(format!("node {other} comes first"));
+    }
+    let has_just_begun = line().any(|(other, _, current)| other == node && current.status == ConditionStatus::True);
+    let turn =
+        line().map(|(.., current)| current.last_transition_time.0).max().filter(|_| !has_just_begun).unwrap_or(now);
+    if write::after(turn, observed.settings_in_force().engine_upgrade_wait_seconds) <= now {
+        return None;
+    }
+    let served = observed.replicas.on_node(node).filter_map(|copy| observed.engine_of(&copy.spec.volume_name));
+    let busy = served.chain(observed.engines.on_node(node)).find(|engine| is_busy(observed, engine, now))?;
+    Some(format!("volume {} is being opened or mended", busy.spec.volume_name))
+}
+
+/// Whether the engine is about to have more copies in use than it has. Those that cannot come are not waited for.
+fn is_busy(observed: &Observed, engine: &Engine, now: Timestamp) -> bool {
+    let (volume, status) = (observed.volumes.get(&engine.spec.volume_name), engine.status.clone().unwrap_or_default());
+    let is_used = |copy: &Replica| status.replica_modes.get(&copy.name_any()).is_some_and(|mode| mode.mode == Mode::RW);
+    let may_come = |copy: &Replica| {
+        let is_aside = volume.is_some_and(|volume| crate::replica::is_discarded(volume, &copy.name_any()));
+        let is_broken =
+            replenish::is_exhausted(copy) || matches!(state_of(copy), InstanceState::Error | InstanceState::Unknown);
+        observed.is_alive(&copy.spec.node_id, now) && !copy.is_deleting() && !is_aside && !is_broken
+    };
+    let copies = || observed.replicas.of_volume(&engine.spec.volume_name);
+    let lacks = volume
+        .is_some_and(|volume| copies().filter(|copy| is_used(copy)).count() < volume.spec.number_of_replicas as usize);
+    let goes_on = matches!(status.current_state, InstanceState::Starting | InstanceState::Running);
+    goes_on && lacks && copies().any(|copy| !is_used(copy) && may_come(copy))
+}
+
+/// Something that is looked at before or after another release is installed.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct Check {
+    /// What has to hold.
+    pub check: &'static str,
+    /// For whom it does not.
+    pub failed: Option<String>,
+}
+
+/// Who runs which version: managers and agents.
+fn versions(observed: &Observed) -> impl Iterator<Item = (String, &str)> {
+    let managers =
+        observed.nodes.entries().filter_map(|(node, o)| Some(("manager", node, &o.status.as_ref()?.version)));
+    let agents =
+        observed.instance_managers.entries().filter_map(|(node, o)| Some(("agent", node, &o.status.as_ref()?.version)));
+    managers.chain(agents).map(|(role, node, version)| (format!("{role} of {node} ({version})"), version.as_str()))
+}
+
+/// Whether `to` is of the same minor version as `from`, or of the next one.
+fn is_one_step(from: &str, to: &str) -> bool {
+    let minor = |version: &str| {
+        let mut parts = version.split('.').map(|part| part.parse::<u32>().ok().map(u64::from));
+        parts.next()?.zip(parts.next()?)
+    };
+    minor(from).zip(minor(to)).is_some_and(|(from, to)| [from, (from.0, from.1 + 1), (from.0 + 1, 0)].contains(&to))
+}
+
+fn all_ready(observed: &Observed) -> Check {
+    let down = observed.nodes.iter().filter(|node| {
+        node.status.as_ref().is_none_or(|status| !condition::is_true(&status.conditions, CONDITION_READY))
+    });
+    Check { check: "nodes are ready", failed: some(down.map(ResourceExt::name_any)) }
+}
+
+/// What has to hold before the release `version` is installed.
+pub fn before(observed: &Observed, version: &str) -> Vec<Check> {
+    let volumes = |check, fails: &dyn Fn(&addax_api::Volume, &addax_api::VolumeStatus) -> bool| {
+        let failing =
+            observed.volumes.iter().filter(|volume| volume.status.as_ref().is_some_and(|status| fails(volume, status)));
+        Check { check, failed: some(failing.map(ResourceExt::name_any)) }
+    };
+    let far = versions(observed).filter(|(_, from)| !from.is_empty() && !is_one_step(from, version));
+    let image = observed.settings_in_force().default_engine_image;
+    let changing = observed.instance_managers.iter().filter(|object| {
+        object.status.as_ref().is_some_and(|status| {
+            condition::get(&status.conditions, CONDITION_CURRENT).is_some() && status.image != image
+        })
+    });
+    vec![
+        Check {
+            check: "this release is of the running minor version or the next",
+            failed: some(far.map(|(who, _)| who)),
+        },
+        all_ready(observed),
+        Check {
+            check: "no change of the engine image is under way",
+            failed: some(changing.map(ResourceExt::name_any)),
+        },
+        volumes("no volume is faulted or held", &|volume, status| {
+            status.robustness == Robustness::Faulted || held(volume).is_some()
+        }),
+        volumes("attached volumes have all their copies", &|volume, status| {
+            status.robustness == Robustness::Degraded && volume.node().is_some()
+        }),
+        volumes("no volume is being reverted", &|_, status| status.reverting().is_some()),
+    ]
+}
+
+/// What holds when the release `version` is installed.
+pub fn after(observed: &Observed, version: &str) -> Vec<Check> {
+    let others = versions(observed).filter(|(_, running)| *running != version);
+    vec![
+        Check { check: "managers and agents are of this release", failed: some(others.map(|(who, _)| who)) },
+        all_ready(observed),
+    ]
+}

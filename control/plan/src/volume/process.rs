@@ -1,0 +1,54 @@
+//! Which process a volume's engine runs in, and which image that is.
+//!
+//! *Rules.* A process of its own has a port of its own, which hosts have to be told: whether there is one is decided when the
+//! volume is attached. Its image changes while it serves. An engine is given only an image that its node has.
+
+use addax_api::placement::Isolation;
+use addax_api::setting::Settings;
+use addax_api::volume::CONDITION_ENGINE_CURRENT;
+use addax_api::{Volume, condition};
+
+use super::Pass;
+use crate::action::Action;
+use crate::{engine_image, write};
+
+/// Whether the volume's next engine gets a process of its own.
+pub(crate) fn wants_own_process(volume: &Volume, settings: &Settings) -> bool {
+    !volume.spec.engine_image.is_empty()
+        || volume.spec.isolation.unwrap_or(settings.engine_isolation) == Isolation::Volume
+}
+
+/// Why the node where the volume is wanted cannot run its image.
+pub(super) fn lacks_image(pass: &Pass<'_>) -> Option<String> {
+    let spec = Some(&pass.old.spec).filter(|spec| !spec.node_id.is_empty())?;
+    engine_image::lacks(pass.observed, &spec.node_id, &spec.engine_image)
+}
+
+pub(super) fn step(pass: &mut Pass<'_>) {
+    match change(pass) {
+        Some((reason, message)) => pass.set_condition(CONDITION_ENGINE_CURRENT, false, reason, &message),
+        None => {
+            condition::remove(&mut pass.status().conditions, CONDITION_ENGINE_CURRENT);
+        }
+    }
+}
+
+/// Gives the engine the image; says what is not as wanted.
+fn change(pass: &mut Pass<'_>) -> Option<(&'static str, String)> {
+    if let Some(why) = lacks_image(pass) {
+        pass.actions.push(Action::RequeueAt(write::after(pass.now, 2)));
+        return Some(("NoImage", why));
+    }
+    let (image, engine) = (&pass.old.spec.engine_image, pass.engine_new.as_mut()?);
+    if engine.spec.isolated && engine.spec.node_id == pass.old.spec.node_id {
+        engine.spec.image.clone_from(image);
+    }
+    let status = engine.status.as_ref()?;
+    if engine.spec.isolated != wants_own_process(pass.old, &pass.settings) {
+        Some(("NextAttachment", "its engine changes to another process when it is attached next".to_owned()))
+    } else if !status.image_error.is_empty() {
+        Some(("Failed", status.image_error.clone()))
+    } else {
+        (!image.is_empty() && status.image != *image).then(|| ("Replacing", format!("{image} does not run yet")))
+    }
+}

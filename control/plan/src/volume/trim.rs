@@ -1,0 +1,39 @@
+//! Trim: the agent of the node where the volume is attached has its mounted file systems give back what they do not use.
+//!
+//! *When things fail.* An agent that has forgotten the request is asked again: a second trim does no harm.
+
+use addax_api::volume::{TrimStatus, VolumeState};
+
+use super::Pass;
+use crate::action::{Action, AgentCall};
+use crate::write;
+
+/// Answers `spec.trim`.
+pub(super) fn step(pass: &mut Pass<'_>) {
+    let (id, node) = (&pass.old.spec.trim, pass.old.spec.node_id.as_str());
+    if id.is_empty() || pass.status().trim.as_ref().is_some_and(|done| done.id == *id) {
+        return;
+    }
+    let mut done = TrimStatus { id: id.clone(), ..TrimStatus::default() };
+    if pass.state() == VolumeState::Attached {
+        let Some((agent, engine)) =
+            pass.observed.agent(node).and_then(|agent| Some((agent, agent.engines.get(pass.name)?)))
+        else {
+            return pass.actions.push(Action::RequeueAt(write::after(pass.now, 5)));
+        };
+        match &engine.trim {
+            Some(trim) if !trim.is_over => return,
+            Some(trim) if trim.id == *id && trim.file_systems == 0 && trim.error.is_empty() => {
+                done.skipped = format!("no file system of the volume is mounted on node {node}");
+            }
+            Some(trim) if trim.id == *id => (done.bytes, done.error) = (trim.bytes, trim.error.clone()),
+            _ => {
+                let call = AgentCall::TrimVolume { volume: pass.name.to_owned(), id: id.clone() };
+                return pass.actions.push(agent.ask(node, call, pass.now));
+            }
+        }
+    } else {
+        done.skipped = "the volume is not attached".to_owned();
+    }
+    pass.status().trim = Some(done);
+}
