@@ -2,6 +2,13 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=addax");
     let files = protox::compile(["addax/engine/v1/engine.proto"], ["."])?;
-    tonic_prost_build::configure().build_server(true).build_client(true).compile_fds(files)?;
+    // Counters are passed on as JSON, from the data plane to `addax top`.
+    let with_serde = |builder: tonic_prost_build::Builder, message| {
+        builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]")
+    };
+    ["GetIoStatsResponse", "IoStats", "OpStats"]
+        .into_iter()
+        .fold(tonic_prost_build::configure(), with_serde)
+        .compile_fds(files)?;
     Ok(())
 }

@@ -17,6 +17,7 @@
 //! | [`replica`] | replicas: export, promote (rules 13 and 14) |
 //! | [`engine`] | volumes: open, swaps, rebuilds, close (rules 6, 7, 15 and 23) |
 //! | [`arbiter`] | the record at the Kubernetes API |
+//! | [`diagnose`] | state and logs of the data planes |
 //! | [`hub`], [`server`] | what is there and what changed; the gRPC services |
 //!
 //! *Invariants.*
@@ -32,6 +33,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod arbiter;
+pub mod diagnose;
 pub mod disk;
 pub mod engine;
 pub mod error;

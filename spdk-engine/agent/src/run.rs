@@ -14,6 +14,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
 use crate::arbiter::{Arbiter, KubeArbiter};
+use crate::diagnose::Whereabouts;
 use crate::disk::{DiskContext, Disks};
 use crate::engine::{EngineContext, Engines, Peers};
 use crate::error::{AgentError, blocking};
@@ -23,6 +24,8 @@ use crate::replica::{ReplicaContext, Replicas};
 use crate::server::Services;
 use crate::state::slots::SlotsError;
 use crate::state::{DiskStore, EngineStore};
+use crate::supervise::images::Images;
+use crate::supervise::isolated::Isolator;
 use crate::supervise::{self, PlaneStatus, Supervision};
 use crate::tls::{TlsError, TlsFiles};
 
@@ -174,7 +177,8 @@ impl Agent {
         let data = &config.data_plane;
         let supervision =
             Supervision::new(data.program.clone(), data.args(), data.rpc_socket.clone(), config.runtime_dir.clone());
-        let plane = supervise::start(supervision, shutdown.clone());
+        let images = Images::open(supervision.images.clone());
+        let plane = supervise::start(Supervision { image: images.wanted.subscribe(), ..supervision }, shutdown.clone());
         let hub = Hub::default();
         let context = DiskContext {
             node: config.node.clone(),
@@ -192,7 +196,16 @@ impl Agent {
             shutdown: shutdown.clone(),
         };
         let replicas = Replicas::open(disks.clone(), context).await?;
+        let (rebuild_limit, limit) = watch::channel(0);
+        let runtime_dir = config.runtime_dir.clone();
+        let isolator = Isolator {
+            config: data.clone(),
+            runtime_dir: runtime_dir.clone(),
+            images: images.clone(),
+            rebuild_limit: limit.clone(),
+        };
         let context = EngineContext {
+            isolator: data.program.is_some().then_some(isolator),
             plane: plane.clone(),
             hub: hub.clone(),
             data_address: data.address,
@@ -202,10 +215,18 @@ impl Agent {
             shutdown: shutdown.clone(),
         };
         let engines = Engines::open(store, context);
-        let (rebuild_limit, limit) = watch::channel(0);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(limit_rebuilds(plane.clone(), limit.clone())));
-        tokio::spawn(tell_info(config.node.clone(), hub.clone(), plane.clone(), limit, shutdown.clone()));
-        let services = Services { disks, replicas, engines, hub, rebuild_limit, shutdown: shutdown.clone() };
+        tokio::spawn(tell_info(
+            config.node.clone(),
+            hub.clone(),
+            plane.clone(),
+            limit,
+            images.present.subscribe(),
+            shutdown.clone(),
+        ));
+        let whereabouts = Whereabouts { node: config.node.clone(), runtime_dir, socket: data.rpc_socket.clone() };
+        let services =
+            Services { disks, replicas, engines, hub, rebuild_limit, images, whereabouts, shutdown: shutdown.clone() };
         Ok(Self { config, listener, services, plane, shutdown })
     }
 
@@ -242,6 +263,7 @@ impl Agent {
             .add_service(pb::disks_server::DisksServer::new(services.clone()))
             .add_service(pb::replicas_server::ReplicasServer::new(services.clone()))
             .add_service(pb::engines_server::EnginesServer::new(services.clone()))
+            .add_service(pb::data_planes_server::DataPlanesServer::new(services.clone()))
             .add_service(pb::events_server::EventsServer::new(services));
         let address = listener.local_addr().unwrap_or(config.listen);
         tracing::info!(node = %config.node, %address, "the agent is up");
@@ -264,23 +286,29 @@ async fn tell_info(
     hub: Hub,
     mut plane: watch::Receiver<PlaneStatus>,
     mut limit: watch::Receiver<u64>,
+    mut images: watch::Receiver<Vec<pb::Image>>,
     shutdown: CancellationToken,
 ) {
     loop {
-        let info = describe(&node, &plane.borrow_and_update(), *limit.borrow_and_update());
+        let info = describe(&node, &plane.borrow_and_update(), *limit.borrow_and_update(), &images.borrow_and_update());
         hub.set(Key::Info, Object::Info(info));
         tokio::select! {
             () = shutdown.cancelled() => return,
             changed = plane.changed() => if changed.is_err() { return },
             changed = limit.changed() => if changed.is_err() { return },
+            changed = images.changed() => if changed.is_err() { return },
         }
     }
 }
 
 /// Gives every data plane the limit on rebuilds, and every new limit to the data plane.
-async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watch::Receiver<u64>) {
+pub(crate) async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watch::Receiver<u64>) {
     loop {
-        let able = plane.borrow_and_update().plane.clone().filter(|plane| plane.has("addax_set_rebuild_limit"));
+        let able = plane
+            .borrow_and_update()
+            .plane
+            .clone()
+            .filter(|plane| plane.has("addax_set_rebuild_limit") && !plane.client.is_closed());
         let bytes_per_second = *limit.borrow_and_update();
         if let Some(able) = able
             && let Err(error) = able.client.addax_set_rebuild_limit(bytes_per_second).await
@@ -296,7 +324,7 @@ async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watc
     }
 }
 
-fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64) -> pb::Info {
+fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::Image]) -> pb::Info {
     let plane = status.plane.as_ref();
     pb::Info {
         node: node.to_owned(),
@@ -306,6 +334,8 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64) -> pb::Info {
         data_plane_restarts: status.restarts,
         has_mirror: plane.is_some_and(|plane| plane.has_mirror()),
         rebuild_limit,
+        program: status.program.clone(),
+        images: images.to_vec(),
     }
 }
 

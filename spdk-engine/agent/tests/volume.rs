@@ -379,7 +379,7 @@ impl Cluster {
             allowed_hosts: vec![HOST.to_owned()],
             uuid: UUID.to_owned(),
             checksums: true,
-            write_through: false,
+            ..pb::StartEngineRequest::default()
         };
         self.nodes[node].engines().start_engine(request).await.unwrap();
         self.nodes[node].wait_engine("open", |engine| engine.state() == pb::State::Running).await

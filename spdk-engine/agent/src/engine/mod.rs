@@ -22,7 +22,9 @@ mod owner;
 mod peers;
 mod raid;
 mod recover;
+mod stats;
 mod swaps;
+mod trim;
 
 pub use peers::Peers;
 
@@ -47,6 +49,7 @@ use crate::rpc::MirrorOptions;
 use crate::state::slots::SlotsError;
 use crate::state::{EngineStore, EngineWish, MemberWish};
 use crate::supervise::PlaneStatus;
+use crate::supervise::isolated::Isolator;
 use owner::{Command, Owner};
 
 /// Calls that may wait for one engine.
@@ -55,8 +58,8 @@ const QUEUE_MAX: usize = 16;
 const CALL_DEADLINE: Duration = Duration::from_secs(90);
 /// Most replicas of a volume.
 const MEMBERS_MAX: usize = mirror_core::LEGS_MAX;
-/// Longest name of a time that a volume is verified, in bytes.
-const VERIFY_ID_MAX: usize = 64;
+/// Longest name of a time that a volume is verified or trimmed, in bytes.
+const ID_MAX: usize = 64;
 /// Most hosts on an allow-list.
 const HOSTS_MAX: usize = 128;
 
@@ -86,6 +89,8 @@ pub struct EngineContext {
     pub hub: Hub,
     /// Where the data plane listens.
     pub data_address: SocketAddr,
+    /// Gives volumes processes of their own; `None` when somebody else runs the data plane.
+    pub isolator: Option<Isolator>,
     /// Where records are kept.
     pub arbiter: Arc<dyn Arbiter>,
     /// The agents of replicas.
@@ -111,6 +116,7 @@ struct SignalState {
     stale: bool,
     progress: BTreeMap<String, (u64, u64)>,
     progress_told: Option<Instant>,
+    trim: Option<pb::Trim>,
 }
 
 impl Signals {
@@ -144,6 +150,10 @@ impl Signals {
 #[derive(Clone, Debug)]
 struct Handle {
     commands: mpsc::Sender<Command>,
+    /// Of its namespace.
+    uuid: Uuid,
+    /// The process of its own.
+    own: Option<watch::Receiver<PlaneStatus>>,
     signals: Arc<Signals>,
 }
 
@@ -184,6 +194,9 @@ impl Engines {
     /// Puts back the engines that the store tells of.
     pub fn open(store: EngineStore, context: EngineContext) -> Self {
         let wishes: Vec<EngineWish> = store.all().cloned().collect();
+        if let Some(isolator) = &context.isolator {
+            isolator.sweep(&wishes.iter().filter_map(|wish| wish.own_port).collect());
+        }
         let engines = Self { context, wishes: Wishes(Arc::new(Mutex::new(store))), owners: Arc::default() };
         for wish in wishes {
             engines.spawn(wish, false);
@@ -217,7 +230,19 @@ impl Engines {
     /// # Errors
     /// See [`AgentError`].
     pub async fn start(&self, request: pb::StartEngineRequest) -> Result<pb::Engine, AgentError> {
-        let wish = parse_wish(request)?;
+        let isolator = request
+            .isolated
+            .then(|| {
+                self.context.isolator.as_ref().ok_or_else(|| {
+                    AgentError::Forbidden(
+                        "somebody else runs the data plane of this node: a volume cannot have one of its own"
+                            .to_owned(),
+                    )
+                })
+            })
+            .transpose()?;
+        let mut wish = parse_wish(request)?;
+        isolator.map_or(Ok(()), |isolator| isolator.images.require(&wish.image))?;
         let status = self.context.plane.borrow().plane.clone();
         if status.is_some_and(|plane| !plane.can_serve()) {
             let text = "the data plane of this node has neither a mirror nor a raid1: it holds replicas, not engines";
@@ -228,6 +253,9 @@ impl Engines {
         let handle = match known {
             Some(handle) => handle,
             None => {
+                if let Some(isolator) = isolator {
+                    wish.own_port = Some(isolator.reserve().await?);
+                }
                 self.wishes.put(&wish).await?;
                 self.spawn(wish.clone(), true)
             }
@@ -325,9 +353,7 @@ impl Engines {
     /// # Errors
     /// See [`AgentError`].
     pub async fn verify(&self, request: pb::VerifyVolumeRequest) -> Result<pb::Engine, AgentError> {
-        if request.id.is_empty() || request.id.len() > VERIFY_ID_MAX {
-            return Err(invalid("id", &request.id, format!("1 to {VERIFY_ID_MAX} bytes are allowed")));
-        }
+        check_id(&request.id)?;
         let handle = self.handle(&request.volume).ok_or_else(|| not_found(&request.volume))?;
         self.ask(&handle, |reply| Command::Verify { request, reply }).await
     }
@@ -338,10 +364,27 @@ impl Engines {
             return handle.clone();
         }
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
-        let handle = Handle { commands, signals: Arc::default() };
+        let (mut context, image) = (self.context.clone(), watch::Sender::new(wish.image.clone()));
+        let (own, stop) = (wish.own_port.zip(context.isolator.clone()), context.shutdown.child_token());
+        if let Some((port, isolator)) = &own {
+            context.plane = isolator.supervise(*port, image.subscribe(), &stop);
+            context.data_address.set_port(*port);
+            tokio::spawn(events::run(self.clone(), context.plane.clone(), stop.clone()));
+        }
+        let mut plane = context.plane.clone();
+        let handle =
+            Handle { commands, uuid: wish.uuid, own: own.is_some().then(|| plane.clone()), signals: Arc::default() };
         owners.insert(wish.volume.clone(), handle.clone());
-        let owner = Owner::new(wish, asked, self.context.clone(), self.wishes.clone(), handle.signals.clone());
-        tokio::spawn(owner.run(queue));
+        let owner = Owner::new(wish, asked, context, self.wishes.clone(), handle.signals.clone(), image);
+        tokio::spawn(async move {
+            let is_closed = owner.run(queue).await;
+            stop.cancel();
+            if let Some((port, isolator)) = own.filter(|_| is_closed) {
+                // Its supervisor has to end first, or it would start another one.
+                while plane.changed().await.is_ok() {}
+                isolator.release(port).await;
+            }
+        });
         handle
     }
 
@@ -410,6 +453,8 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         allowed_hosts: request.allowed_hosts,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
         instances: Vec::new(),
+        own_port: None,
+        image: request.image,
         served: None,
         must_detach: BTreeSet::new(),
     })
@@ -436,6 +481,13 @@ fn parse_member(member: pb::Member) -> Result<MemberWish, AgentError> {
         trsvcid,
         nqn: address.nqn,
     })
+}
+
+fn check_id(id: &str) -> Result<(), AgentError> {
+    if id.is_empty() || id.len() > ID_MAX {
+        return Err(invalid("id", id, format!("1 to {ID_MAX} bytes are allowed")));
+    }
+    Ok(())
 }
 
 fn check_hosts(hosts: &[String]) -> Result<(), AgentError> {

@@ -154,6 +154,8 @@ pub(super) struct Owner {
     context: EngineContext,
     wishes: Wishes,
     signals: Arc<Signals>,
+    /// What the supervisor of a process of its own is told.
+    image: watch::Sender<String>,
 }
 
 /// What woke the owner.
@@ -175,6 +177,7 @@ impl Owner {
         context: EngineContext,
         wishes: Wishes,
         signals: Arc<Signals>,
+        image: watch::Sender<String>,
     ) -> Self {
         let published = watch::Sender::new(wish.clone());
         let phase = Phase::Waiting { reason: "starting".to_owned(), until: Instant::now() };
@@ -193,10 +196,12 @@ impl Owner {
             context,
             wishes,
             signals,
+            image,
         }
     }
 
-    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
+    /// True when the volume was closed, false when the agent ends.
+    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) -> bool {
         let mut plane = self.context.plane.clone();
         plane.mark_changed();
         loop {
@@ -207,13 +212,13 @@ impl Owner {
                     let stopped = result.is_ok();
                     let _ = reply.send(result);
                     if stopped {
-                        return;
+                        return true;
                     }
                 }
                 Wake::Command(Some(command)) => self.apply(command).await,
                 Wake::Command(None) | Wake::Shutdown | Wake::Plane(false) => {
                     self.let_go();
-                    return;
+                    return false;
                 }
                 Wake::Plane(true) => self.plane_changed(),
                 Wake::Changes => self.look(false).await,

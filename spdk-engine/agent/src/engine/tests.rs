@@ -197,6 +197,7 @@ async fn parts(
     let replicas = Replicas::open(disks.clone(), context).await.unwrap();
     ready_disk(&disks, &dir.join("disk")).await;
     let context = EngineContext {
+        isolator: None,
         plane,
         hub: hub.clone(),
         data_address,
@@ -206,7 +207,16 @@ async fn parts(
         shutdown: shutdown.clone(),
     };
     let engines = Engines::open(EngineStore::open(dir).unwrap(), context);
-    Services { disks, replicas, engines, hub, rebuild_limit: watch::Sender::new(0), shutdown: shutdown.clone() }
+    Services {
+        disks,
+        replicas,
+        engines,
+        hub,
+        rebuild_limit: watch::Sender::new(0),
+        images: crate::supervise::images::Images::open(dir.join("images")),
+        whereabouts: Default::default(),
+        shutdown: shutdown.clone(),
+    }
 }
 
 fn record(in_sync: &[&str]) -> mirror_core::Config {
@@ -259,7 +269,7 @@ impl Cluster {
             allowed_hosts: vec!["nqn.2014-08.org.example:host-1".to_owned()],
             uuid: UUID.to_owned(),
             checksums: true,
-            write_through: false,
+            ..pb::StartEngineRequest::default()
         }
     }
 

@@ -21,14 +21,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
+use crate::diagnose::{self, Whereabouts};
 use crate::disk::Disks;
 use crate::engine::Engines;
 use crate::engine::RevertRequest;
-use crate::error::AgentError;
+use crate::error::{AgentError, blocking};
 use crate::hub::Hub;
 use crate::replica::{
     CopyRequest, HeadRequest, HeadWish, Holder, PartRequest, Permit, Promotion, Replicas, SnapshotRequest,
 };
+use crate::supervise::images::Images;
 use status::to_status;
 
 /// Messages that wait for one watcher.
@@ -49,6 +51,10 @@ pub struct Services {
     pub hub: Hub,
     /// Bytes per second that the data plane's rebuilds are to keep to; 0 for any.
     pub rebuild_limit: watch::Sender<u64>,
+    /// The programs that data planes can be.
+    pub images: Images,
+    /// Where they are.
+    pub whereabouts: Whereabouts,
     /// Ends the watch streams.
     pub shutdown: CancellationToken,
 }
@@ -291,6 +297,10 @@ impl pb::engines_server::Engines for Services {
         answer(self.engines.verify(request.into_inner()).await)
     }
 
+    async fn trim_volume(&self, request: Request<pb::TrimVolumeRequest>) -> Answer<pb::Engine> {
+        answer(self.engines.trim(request.into_inner()))
+    }
+
     async fn set_rebuild_limit(
         &self,
         request: Request<pb::SetRebuildLimitRequest>,
@@ -301,6 +311,51 @@ impl pb::engines_server::Engines for Services {
 
     async fn recover_volume(&self, request: Request<pb::RecoverVolumeRequest>) -> Answer<pb::RecoverVolumeResponse> {
         answer(self.engines.recover(request.into_inner()).await)
+    }
+}
+
+impl Services {
+    fn program(&self) -> Option<pb::Program> {
+        self.hub.info()?.program
+    }
+
+    fn uses(&self, image: &str) -> bool {
+        let own = self.engines.list().into_iter().filter_map(|engine| engine.program);
+        own.chain(self.program())
+            .any(|program| [program.wanted, program.running, program.proven].iter().any(|name| name == image))
+    }
+}
+
+#[tonic::async_trait]
+impl pb::data_planes_server::DataPlanes for Services {
+    async fn put_image(&self, request: Request<pb::PutImageRequest>) -> Answer<pb::ImageResponse> {
+        let is_used = self.uses(&request.get_ref().name);
+        answer(self.images.put(request.into_inner(), is_used).await.map(|()| pb::ImageResponse {}))
+    }
+
+    async fn remove_image(&self, request: Request<pb::ImageRequest>) -> Answer<pb::ImageResponse> {
+        let name = request.into_inner().name;
+        answer(self.images.remove(&name, self.uses(&name)).await.map(|()| pb::ImageResponse {}))
+    }
+
+    async fn use_image(&self, request: Request<pb::ImageRequest>) -> Answer<pb::ImageResponse> {
+        if self.program().is_none() {
+            return answer(Err(AgentError::Forbidden(
+                "the data plane is no addax-engine that this agent runs".to_owned(),
+            )));
+        }
+        answer(self.images.want(request.into_inner().name).await.map(|()| pb::ImageResponse {}))
+    }
+
+    async fn get_io_stats(&self, _request: Request<pb::GetIoStatsRequest>) -> Answer<pb::GetIoStatsResponse> {
+        answer(Ok(self.engines.io_stats().await))
+    }
+
+    async fn diagnose(&self, _request: Request<pb::DiagnoseRequest>) -> Answer<pb::DiagnoseResponse> {
+        let files = self.whereabouts.gather().await;
+        let packed =
+            blocking(move || diagnose::pack(&files).map_err(|error| AgentError::Internal(error.to_string()))).await;
+        answer(packed.flatten().map(|archive| pb::DiagnoseResponse { archive }))
     }
 }
 

@@ -53,6 +53,12 @@ pub struct EngineWish {
     /// What the volume has chosen.
     #[serde(default)]
     pub options: MirrorOptions,
+    /// The port of the process of its own; `None` in the node's process.
+    #[serde(default)]
+    pub own_port: Option<u16>,
+    /// The image of that process.
+    #[serde(default)]
+    pub image: String,
     /// Engine instances that this agent used for it, newest last.
     #[serde(default)]
     pub instances: Vec<String>,
@@ -163,6 +169,8 @@ mod tests {
     #[test]
     fn rule_01_a_host_that_must_detach_is_let_in_again_once_it_was_not_wanted() {
         let mut wish = EngineWish {
+            own_port: None,
+            image: String::new(),
             volume: "v".to_owned(),
             size: 1,
             uuid: uuid::Uuid::nil(),
@@ -185,6 +193,8 @@ mod tests {
     fn wishes_survive_and_go() {
         let dir = tempfile::tempdir().unwrap();
         let mut wish = EngineWish {
+            own_port: None,
+            image: String::new(),
             volume: "v".to_owned(),
             size: 1,
             uuid: uuid::Uuid::new_v4(),

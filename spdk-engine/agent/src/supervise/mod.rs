@@ -20,7 +20,13 @@
 //! *When things fail.* A process that does not answer [`Supervision::ping_misses`] pings, each within
 //! [`Supervision::ping_deadline`], is ended by SIGKILL and started anew. A program that cannot start is tried again with
 //! growing pauses up to [`Supervision::pause_max`], for ever; the reason is in the status.
+//!
+//! *Images.* When another [image](images) is wanted the process is ended, and the next one is that image. One that does not come
+//! up, or does not stay up, is given up for the one before it (see `choice`).
 
+mod choice;
+pub mod images;
+pub mod isolated;
 pub mod process;
 
 use std::collections::BTreeSet;
@@ -28,6 +34,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_proto::engine_v1 as pb;
 use nix::sys::signal::Signal;
 use tokio::net::UnixStream;
 use tokio::process::Child;
@@ -36,15 +43,22 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::rpc::{Client, RpcError};
+use choice::Choice;
 use process::ProcessId;
 
 const POLL: Duration = Duration::from_millis(20);
+/// How long an image has to stay up until it counts as proven.
+const TRIAL: Duration = Duration::from_secs(10);
 
 /// How the data plane is run and watched.
 #[derive(Clone, Debug)]
 pub struct Supervision {
     /// The program: `addax-engine` or `spdk_tgt`. `None`: somebody else runs it, and it is only used through its socket.
     pub program: Option<PathBuf>,
+    /// Folder of the images.
+    pub images: PathBuf,
+    /// The image that is to run in the stead of the program; empty for none.
+    pub image: watch::Receiver<String>,
     /// Its arguments.
     pub args: Vec<String>,
     /// Its JSON-RPC socket.
@@ -70,6 +84,8 @@ impl Supervision {
     pub fn new(program: Option<PathBuf>, args: Vec<String>, socket: PathBuf, runtime_dir: PathBuf) -> Self {
         Self {
             program,
+            images: runtime_dir.join("images"),
+            image: watch::channel(String::new()).1,
             args,
             socket,
             runtime_dir,
@@ -144,6 +160,8 @@ pub struct PlaneStatus {
     pub ended: bool,
     /// Processes started after the first.
     pub restarts: u32,
+    /// Which image it is; `None` when it is a stock data plane, or somebody else runs it.
+    pub program: Option<pb::Program>,
 }
 
 /// Why a data plane did not come up.
@@ -194,17 +212,21 @@ pub enum SuperviseError {
 /// Starts the supervisor. It runs until `shutdown` and then leaves the process alone.
 pub fn start(config: Supervision, shutdown: CancellationToken) -> watch::Receiver<PlaneStatus> {
     let (status, receiver) = watch::channel(PlaneStatus { reason: "starting".to_owned(), ..PlaneStatus::default() });
-    let supervisor = Supervisor { config, status, child: None, last: None, starts: 0 };
+    let choice = Choice::read(&config.runtime_dir);
+    let supervisor = Supervisor { config, status, child: None, last: None, starts: 0, choice };
     tokio::spawn(supervisor.run(shutdown));
     receiver
 }
 
-/// Ends the data plane of a runtime folder, in order if it can within `grace`. True when none runs any more.
+/// Ends the data planes of a runtime folder, in order if they can within `grace`. True when none runs any more.
 pub async fn stop_data_plane(runtime_dir: &std::path::Path, grace: Duration) -> bool {
-    match process::read_pid_file(runtime_dir) {
-        Some(found) => process::end(&found, grace).await,
-        None => true,
+    let mut ended = true;
+    for folder in isolated::folders(runtime_dir).into_iter().map(|(_, folder)| folder).chain([runtime_dir.to_owned()]) {
+        if let Some(found) = process::read_pid_file(&folder) {
+            ended &= process::end(&found, grace).await;
+        }
     }
+    ended
 }
 
 struct Supervisor {
@@ -215,6 +237,7 @@ struct Supervisor {
     /// The process that was used last.
     last: Option<ProcessId>,
     starts: u32,
+    choice: Choice,
 }
 
 impl Supervisor {
@@ -242,7 +265,8 @@ impl Supervisor {
     fn publish(&self, plane: Option<Arc<Plane>>, reason: String) {
         let restarts = self.starts.saturating_sub(1);
         let ended = plane.is_none() && self.has_ended();
-        self.status.send_replace(PlaneStatus { plane, reason, ended, restarts });
+        let program = self.choice.told().filter(|_| self.config.program.is_some());
+        self.status.send_replace(PlaneStatus { plane, reason, ended, restarts, program });
     }
 
     /// Whether no process of the data plane is left. One that somebody else runs must have been seen, to know that it ended.
@@ -256,13 +280,47 @@ impl Supervisor {
 
     /// From bringing it up to its end; why it ended.
     async fn one_life(&mut self) -> String {
+        self.choice.want(&self.config.image.borrow_and_update());
         let plane = match self.bring_up().await {
             Ok(plane) => Arc::new(plane),
-            Err(error) => return error.to_string(),
+            Err(error) => {
+                let reason = self.judge(error.to_string()).await;
+                // One that answers with errors would be adopted for ever.
+                if let Some(process) =
+                    self.last.filter(|last| images::image_of(&self.config.images, last) != self.choice.next())
+                {
+                    self.kill(&process).await;
+                }
+                return reason;
+            }
         };
+        self.choice.running = images::image_of(&self.config.images, &plane.process);
+        self.choice.is_stock = !plane.is_own();
         tracing::info!(instance = %plane.instance, version = %plane.version, pid = plane.process.pid, "the data plane is up");
-        self.publish(Some(plane.clone()), String::new());
-        self.watch(&plane).await
+        let mut wanted = self.config.image.clone();
+        while self.config.program.is_none() || self.choice.next() == self.choice.running {
+            self.publish(Some(plane.clone()), String::new());
+            let is_on_trial = self.choice.is_on_trial();
+            tokio::select! {
+                reason = self.watch(&plane) => return self.judge(reason).await,
+                Ok(_) = async { sleep(TRIAL).await; plane.client.spdk_get_version(6 * TRIAL).await }, if is_on_trial => {
+                    self.choice.prove();
+                    self.choice.keep(&self.config.runtime_dir).await;
+                }
+                Ok(()) = wanted.changed() => self.choice.want(&wanted.borrow_and_update()),
+            }
+        }
+        // An orderly end would take disks from under commands, and hosts would see errors. A death is a pause (ADR 23).
+        self.kill(&plane.process).await;
+        format!("pid {} makes way for another image", plane.process.pid)
+    }
+
+    /// Holds the end of a process against its image.
+    async fn judge(&mut self, reason: String) -> String {
+        if self.choice.ended(&reason) {
+            self.choice.keep(&self.config.runtime_dir).await;
+        }
+        reason
     }
 
     async fn bring_up(&mut self) -> Result<Plane, SuperviseError> {
@@ -311,6 +369,10 @@ impl Supervisor {
         let Supervision { program, args, runtime_dir, socket, .. } = &self.config;
         let not_running = || SuperviseError::NotRunning { socket: socket.clone() };
         let program = program.as_ref().ok_or_else(not_running)?;
+        let program = &match self.choice.next() {
+            "" => program.clone(),
+            image => images::program(&self.config.images, image),
+        };
         let (child, process) = process::spawn(runtime_dir, program, args)
             .map_err(|source| SuperviseError::Spawn { program: program.clone(), source })?;
         self.child = Some(child);

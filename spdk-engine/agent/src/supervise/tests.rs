@@ -11,7 +11,7 @@ const LONG: Duration = Duration::from_secs(30);
 pub(crate) async fn greet(socket: &Path) -> Plane {
     let config = Supervision::new(None, Vec::new(), socket.to_owned(), PathBuf::new());
     let (status, _) = watch::channel(PlaneStatus::default());
-    let supervisor = Supervisor { config, status, child: None, last: None, starts: 0 };
+    let supervisor = Supervisor { config, status, child: None, last: None, starts: 0, choice: Choice::default() };
     let (client, process) = connect(socket).await.unwrap();
     supervisor.greet(client, process).await.unwrap()
 }
@@ -58,6 +58,7 @@ async fn whether_an_old_process_has_ended_is_told() {
         child: None,
         last,
         starts: 0,
+        choice: Choice::default(),
     };
     assert!(!of(&own, None).has_ended(), "the pid file names one that lives");
     assert!(!of(&own, Some(process)).has_ended() && !of(&foreign, Some(process)).has_ended());
@@ -180,8 +181,14 @@ async fn none_is_started_beside_one_that_does_not_die() {
     let mut stuck = std::process::Command::new("sleep").arg("600").spawn().unwrap();
     let process = ProcessId::of(i32::try_from(stuck.id()).unwrap()).unwrap();
     let (status, _) = watch::channel(PlaneStatus::default());
-    let supervisor =
-        Supervisor { config: supervision(dir.path()), status, child: None, last: Some(process), starts: 1 };
+    let supervisor = Supervisor {
+        config: supervision(dir.path()),
+        status,
+        child: None,
+        last: Some(process),
+        starts: 1,
+        choice: Choice::default(),
+    };
     assert!(matches!(supervisor.check_none_lives(), Err(SuperviseError::Undead { pid }) if pid == process.pid));
     stuck.kill().unwrap();
     stuck.wait().unwrap();

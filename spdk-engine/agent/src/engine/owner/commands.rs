@@ -74,8 +74,8 @@ impl Owner {
             let text = format!("volume '{}' has the UUID {}, not {}", asked.volume, self.wish.uuid, asked.uuid);
             return Err(AgentError::Exists(text));
         }
-        let EngineWish { instances, served, must_detach, .. } = self.wish.clone();
-        let mut wish = EngineWish { instances, served, must_detach, ..asked };
+        let EngineWish { instances, served, must_detach, own_port, .. } = self.wish.clone();
+        let mut wish = EngineWish { instances, served, must_detach, own_port, ..asked };
         wish.forget_detached();
         // A replica that still has a leg or a place in the record stays known even if the manager leaves it out.
         if let Phase::Open(open) = &self.phase {
@@ -87,6 +87,10 @@ impl Owner {
         }
         let hosts_changed = wish.allowed_hosts != self.wish.allowed_hosts;
         self.keep(wish).await?;
+        if self.image.send_replace(self.wish.image.clone()) != self.wish.image && !hosts_changed {
+            // Another image is no reason to take the volume from an engine that has opened it since.
+            return Ok(());
+        }
         match &mut self.phase {
             Phase::Lost(_) => {
                 self.asked = true;

@@ -73,6 +73,12 @@ impl Owner {
             config_number: open.map_or(0, |open| open.config.config_number),
             best_effort: open.is_some_and(|open| open.device.is_best_effort()),
             record_old: self.record_old,
+            program: self.wish.own_port.map(|_| {
+                let told = self.context.plane.borrow().program.clone().unwrap_or_default();
+                let error = if told.wanted == self.wish.image { told.error } else { String::new() };
+                pb::Program { wanted: self.wish.image.clone(), error, ..told }
+            }),
+            trim: self.signals.lock().trim.clone(),
             integrity: open.and_then(|open| open.integrity.as_ref()).map(describe_integrity),
         }
     }

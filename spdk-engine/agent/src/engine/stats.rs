@@ -1,0 +1,54 @@
+//! What the data planes have counted of the I/O of volumes and of their replicas, asked for when somebody wants to know.
+//!
+//! *When things fail.* A process that does not answer in time, or keeps no histograms, is left out.
+
+use std::time::Duration;
+
+use addax_proto::engine_v1 as pb;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Engines;
+use super::build::{parse_leg, volume_of};
+
+const METHOD: &str = "addax_get_latencies";
+const DEADLINE: Duration = Duration::from_secs(3);
+
+#[derive(Deserialize)]
+struct Latencies {
+    bounds_ns: Vec<u64>,
+    bdevs: Vec<Device>,
+}
+
+#[derive(Deserialize)]
+struct Device {
+    name: String,
+    read: Option<pb::OpStats>,
+    write: Option<pb::OpStats>,
+    errors: u64,
+}
+
+impl Engines {
+    /// The counters of all volumes that are served here.
+    pub async fn io_stats(&self) -> pb::GetIoStatsResponse {
+        let own: Vec<_> = self.lock().values().filter_map(|handle| handle.own.clone()).collect();
+        let planes: Vec<_> = own
+            .iter()
+            .chain([&self.context.plane])
+            .filter_map(|status| status.borrow().plane.clone())
+            .filter(|plane| plane.has(METHOD))
+            .collect();
+        let asked: Vec<_> =
+            planes.iter().map(|plane| plane.client.call_as::<Latencies>(METHOD, Value::Null, DEADLINE)).collect();
+        let mut all = pb::GetIoStatsResponse::default();
+        for told in futures::future::join_all(asked).await.into_iter().flatten() {
+            all.bounds_ns = told.bounds_ns;
+            all.stats.extend(told.bdevs.into_iter().filter_map(|Device { name, read, write, errors }| {
+                let (volume, replica, _) =
+                    volume_of(&name).map(|volume| (volume, "", 0)).or_else(|| parse_leg(&name))?;
+                Some(pb::IoStats { volume: volume.to_owned(), replica: replica.to_owned(), read, write, errors })
+            }));
+        }
+        all
+    }
+}

@@ -1,0 +1,98 @@
+//! Which image a process is started as next.
+//!
+//! An image that is wanted is on trial until it has stayed up for a while; then it is *proven*. One that ends [`TRIES`] times on trial
+//! is given up for the last proven one, until another one is wanted.
+//!
+//! *Invariant.* Both verdicts outlive the agent: its restart neither tries a bad image again, nor puts a good one on trial.
+
+use std::path::Path;
+
+use addax_proto::engine_v1 as pb;
+use serde::{Deserialize, Serialize};
+
+use crate::state::slots::Slots;
+
+const TRIES: u32 = 2;
+const FILE: &str = "image";
+
+/// Names of images; empty for the installed program.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Choice {
+    wanted: String,
+    proven: String,
+    error: String,
+    failures: u32,
+    /// Or the one that ran last.
+    pub(super) running: String,
+    /// What runs is no `addax-engine`.
+    pub(super) is_stock: bool,
+}
+
+impl Choice {
+    /// What was kept in a folder. When nothing can be read, what is wanted goes on trial.
+    pub(super) fn read(folder: &Path) -> Self {
+        let kept = || serde_json::from_slice(&Slots::open(folder, FILE).ok()?.1?).ok();
+        kept().unwrap_or_default()
+    }
+
+    pub(super) async fn keep(&self, folder: &Path) {
+        let (folder, bytes) = (folder.to_owned(), serde_json::to_vec(self).unwrap_or_default());
+        let kept = tokio::task::spawn_blocking(move || Slots::open(&folder, FILE)?.0.write(&bytes)).await;
+        if !matches!(kept, Ok(Ok(()))) {
+            tracing::warn!(?kept, "the verdict on an image is not kept: the next agent tries it anew");
+        }
+    }
+
+    pub(super) fn want(&mut self, image: &str) {
+        if self.wanted != image {
+            (self.wanted, self.error, self.failures) = (image.to_owned(), String::new(), 0);
+        }
+    }
+
+    pub(super) fn next(&self) -> &str {
+        if self.error.is_empty() { &self.wanted } else { &self.proven }
+    }
+
+    pub(super) fn is_on_trial(&self) -> bool {
+        self.next() != self.proven
+    }
+
+    pub(super) fn prove(&mut self) {
+        self.proven = self.next().to_owned();
+    }
+
+    /// The process has ended by itself; says whether its image is given up by that.
+    pub(super) fn ended(&mut self, reason: &str) -> bool {
+        self.failures += u32::from(self.is_on_trial());
+        let gives_up = self.is_on_trial() && self.failures >= TRIES;
+        if gives_up {
+            self.error = format!("'{}' was given up: {reason}", self.wanted);
+        }
+        gives_up
+    }
+
+    pub(super) fn told(&self) -> Option<pb::Program> {
+        let Self { wanted, proven, error, running, is_stock, .. } = self.clone();
+        (!is_stock).then_some(pb::Program { wanted, running, error, proven })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_image_on_trial_is_given_up_and_stays_so_for_the_next_agent() {
+        let (folder, mut choice) = (tempfile::tempdir().unwrap(), Choice::default());
+        choice.want("good");
+        choice.prove();
+        assert!((0..5).all(|_| !choice.ended("crash")));
+        choice.want("bad");
+        assert_eq!((choice.ended("crash"), choice.ended("crash"), choice.next()), (false, true, "good"));
+        choice.keep(folder.path()).await;
+
+        let mut choice = Choice::read(folder.path());
+        choice.want("bad");
+        assert_eq!((choice.next(), choice.is_on_trial()), ("good", false));
+    }
+}

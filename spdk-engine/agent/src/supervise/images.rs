@@ -1,0 +1,198 @@
+//! The versions of `addax-engine` that this node keeps, and which one its own process is to be.
+//!
+//! ```text
+//! images/<name>/addax-engine   the agent's own copy: a package that is upgraded or removed changes nothing
+//! images/<name>/about.json     digest and version
+//! images/.wanted               the name for the node's process; absent for the installed program
+//! ```
+//! *Invariants.* An image is whole or absent: it is made beside its place, and renamed. Nothing is executed before its digest
+//! was compared. One change at a time.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_proto::engine_v1 as pb;
+use sha2::{Digest, Sha256};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
+
+use super::process::ProcessId;
+use crate::error::{AgentError, blocking};
+
+const PROGRAM: &str = "addax-engine";
+const ABOUT: &str = "about.json";
+const WANTED: &str = ".wanted";
+/// The largest program, in bytes.
+const BYTES_MAX: u64 = 1 << 30;
+/// How long a program may take to tell its version.
+const PROBE_DEADLINE: Duration = Duration::from_secs(10);
+
+/// The images of this node; cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Images {
+    folder: PathBuf,
+    /// Those that are there.
+    pub present: watch::Sender<Vec<pb::Image>>,
+    /// The one for the node's process.
+    pub wanted: watch::Sender<String>,
+    turn: Arc<Semaphore>,
+}
+
+/// Where the program of an image is.
+pub(super) fn program(folder: &Path, image: &str) -> PathBuf {
+    folder.join(image).join(PROGRAM)
+}
+
+/// The image that a process is; empty for any other program.
+pub(super) fn image_of(folder: &Path, process: &ProcessId) -> String {
+    let named = || {
+        let line = fs::read_to_string(format!("/proc/{}/cmdline", process.pid)).ok()?;
+        let inside = Path::new(line.split('\0').next()?).strip_prefix(folder).ok()?;
+        Some(inside.parent()?.to_str()?.to_owned())
+    };
+    named().unwrap_or_default()
+}
+
+impl Images {
+    /// Looks what the folder holds. What cannot be read counts as absent, and is put there again.
+    pub fn open(folder: PathBuf) -> Self {
+        let read = |entry: fs::DirEntry| {
+            let (sha256, version) = serde_json::from_slice(&fs::read(entry.path().join(ABOUT)).ok()?).ok()?;
+            let name = entry.file_name().into_string().ok().filter(|name| !name.starts_with('.'))?;
+            Some(pb::Image { name, sha256, version })
+        };
+        let present =
+            watch::Sender::new(fs::read_dir(&folder).into_iter().flatten().flatten().filter_map(read).collect());
+        let wanted = watch::Sender::new(fs::read_to_string(folder.join(WANTED)).unwrap_or_default());
+        Self { folder, present, wanted, turn: Arc::new(Semaphore::new(1)) }
+    }
+
+    fn find(&self, name: &str) -> Option<pb::Image> {
+        self.present.borrow().iter().find(|image| image.name == name).cloned()
+    }
+
+    /// Refuses a name that is neither empty nor of an image here.
+    pub(crate) fn require(&self, name: &str) -> Result<(), AgentError> {
+        let is_here = name.is_empty() || self.find(name).is_some();
+        is_here.then_some(()).ok_or_else(|| AgentError::NotFound { kind: "engine image", name: name.to_owned() })
+    }
+
+    fn turn(&self) -> Result<SemaphorePermit<'_>, AgentError> {
+        self.turn.try_acquire().map_err(|_| AgentError::Unavailable("another image is being changed".to_owned()))
+    }
+
+    /// Takes a copy of a program, in the place of another one of that name unless that `is_used`.
+    pub(crate) async fn put(&self, request: pb::PutImageRequest, is_used: bool) -> Result<(), AgentError> {
+        let pb::PutImageRequest { name, program, sha256 } = request;
+        if addax_api::name::validate_node_name(&name).is_err() {
+            return Err(AgentError::Invalid {
+                field: "name",
+                value: name,
+                allowed: "a DNS name of at most 63 characters is allowed".to_owned(),
+            });
+        }
+        if self.find(&name).is_some_and(|image| image.sha256 == sha256) {
+            return Ok(());
+        }
+        self.remove(&name, is_used).await?;
+        let _turn = self.turn()?;
+        let refuse = |error: io::Error| AgentError::Forbidden(format!("{program}: {error}"));
+        let (new, place) = (self.folder.join(".new"), self.folder.join(&name));
+        let (from, to, digest) = (PathBuf::from(&program), new.clone(), sha256.clone());
+        blocking(move || copy(&from, &to, &digest)).await?.map_err(refuse)?;
+        let version = probe(&new.join(PROGRAM)).await.map_err(refuse)?;
+        let about = serde_json::json!([sha256, version]).to_string();
+        let finish = move || {
+            write(&new.join(ABOUT), about.as_bytes())?;
+            File::open(&new)?.sync_all()?;
+            remove_folder(&place)?;
+            rename(&new, &place)
+        };
+        blocking(finish).await?.map_err(refuse)?;
+        self.present.send_modify(|all| all.push(pb::Image { name, sha256, version }));
+        Ok(())
+    }
+
+    /// Deletes an image, unless it `is_used`. Absent is fine.
+    pub(crate) async fn remove(&self, name: &str, is_used: bool) -> Result<(), AgentError> {
+        let _turn = self.turn()?;
+        if self.find(name).is_none() {
+            return Ok(());
+        }
+        if is_used || *self.wanted.borrow() == name {
+            return Err(AgentError::Forbidden(format!("engine image '{name}' is in use on this node")));
+        }
+        let (place, old) = (self.folder.join(name), self.folder.join(".old"));
+        let removed = blocking(move || {
+            remove_folder(&old).and_then(|()| rename(&place, &old)).and_then(|()| remove_folder(&old))
+        });
+        removed
+            .await?
+            .map_err(|error| AgentError::Internal(format!("engine image '{name}' cannot be deleted: {error}")))?;
+        self.present.send_modify(|all| all.retain(|image| image.name != name));
+        Ok(())
+    }
+
+    /// Makes it durable that the node's process is to be that image, and tells its supervisor.
+    pub(crate) async fn want(&self, name: String) -> Result<(), AgentError> {
+        let _turn = self.turn()?;
+        self.require(&name)?;
+        let (folder, text) = (self.folder.clone(), name.clone());
+        let keep = move || {
+            fs::create_dir_all(&folder)?;
+            let new = folder.join(".wanted.new");
+            write(&new, text.as_bytes())?;
+            rename(&new, &folder.join(WANTED))
+        };
+        blocking(keep)
+            .await?
+            .map_err(|error| AgentError::Internal(format!("the choice of the image cannot be kept: {error}")))?;
+        self.wanted.send_replace(name);
+        Ok(())
+    }
+}
+
+fn copy(from: &Path, folder: &Path, wanted: &str) -> io::Result<()> {
+    let found = fs::metadata(from)?;
+    if !found.is_file() || found.len() > BYTES_MAX {
+        return Err(io::Error::other("a plain file of at most 1 GiB is allowed"));
+    }
+    let bytes = fs::read(from)?;
+    if digest(&bytes) != wanted {
+        return Err(io::Error::other(format!("its SHA-256 is not {wanted}")));
+    }
+    remove_folder(folder)?;
+    fs::create_dir_all(folder)?;
+    write(&folder.join(PROGRAM), &bytes)
+}
+
+/// SHA-256 as images have it: in lower-case hexadecimal.
+pub fn digest(program: &[u8]) -> String {
+    Sha256::digest(program).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The version of an `addax-engine`, which shows that it runs on this machine.
+async fn probe(program: &Path) -> io::Result<String> {
+    let run = tokio::process::Command::new(program).arg("--version").kill_on_drop(true).output();
+    let said = String::from_utf8(tokio::time::timeout(PROBE_DEADLINE, run).await??.stdout).unwrap_or_default();
+    let version = said.trim().strip_prefix("addax-engine ").filter(|version| version.len() <= 64);
+    version.map(str::to_owned).ok_or_else(|| io::Error::other("it does not say that it is an addax-engine (--version)"))
+}
+
+fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o700).open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    File::open(to.parent().unwrap_or(to))?.sync_all()
+}
+
+fn remove_folder(path: &Path) -> io::Result<()> {
+    fs::remove_dir_all(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
