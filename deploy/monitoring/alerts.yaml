@@ -45,3 +45,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Recurring job {{ $labels.job }} has failed on volume {{ $labels.volume }}"
+      - alert: AddaxVolumeErrors
+        expr: increase(addax_volume_io_errors_total[5m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Commands to volume {{ $labels.volume }} have failed"
+      - alert: AddaxReplicaSlow
+        expr: histogram_quantile(0.99, sum by (le, volume, replica) (rate(addax_replica_io_seconds_bucket[5m]))) > 0.5
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Copy {{ $labels.replica }} holds volume {{ $labels.volume }} up"

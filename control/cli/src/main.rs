@@ -8,6 +8,7 @@ mod doctor;
 mod output;
 mod serve;
 mod support_bundle;
+mod telemetry;
 mod verbs;
 
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use crate::cluster::UpOptions;
 use crate::cluster::layout::{DataPlaneChoice, Layout};
 use crate::output::Format;
-use crate::serve::DataPlaneArgs;
+use crate::serve::{DataPlaneArgs, NodeArgs};
 
 /// Replicated block storage for Kubernetes and plain Linux hosts.
 #[derive(Debug, Parser)]
@@ -101,6 +102,32 @@ enum Command {
         #[command(subcommand)]
         verb: verbs::node::NodeVerb,
     },
+    /// Versions of the data plane, and upgrades to them under I/O.
+    EngineImage {
+        #[command(subcommand)]
+        verb: verbs::engine_image::EngineImageVerb,
+    },
+    /// Data on disks that no replica speaks of.
+    Orphan {
+        #[command(subcommand)]
+        verb: verbs::orphan::OrphanVerb,
+    },
+    /// Show the I/O of attached volumes as it happens, the busiest first.
+    #[command(after_help = "Example: addax top --replicas")]
+    Top(verbs::top::TopArgs),
+    /// Check whether this release can be installed over the one that runs. Changes nothing.
+    #[command(after_help = "Example: addax pre-upgrade\n\nExit code 0: it can. 1: a check has failed.")]
+    PreUpgrade,
+    /// Wait until all nodes run this release, then have the objects stored as it stores them.
+    #[command(after_help = "Example: addax post-upgrade --timeout 1200")]
+    PostUpgrade {
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 600)]
+        timeout: u32,
+    },
+    /// Delete all volumes with their data, and everything else that Addax keeps in the API.
+    #[command(after_help = "Example: addax uninstall --delete-all-data")]
+    Uninstall(verbs::uninstall::UninstallArgs),
     /// Hugepages for the data plane: status, reserve, release. Nothing needs them to run.
     Hugepages {
         #[command(subcommand)]
@@ -112,7 +139,7 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Write one archive with objects, events, logs and the data planes' state, without secrets.
     ///
-    /// What does not answer is named and left out. With --kubeconfig there are no logs and no data planes in it.
+    /// What does not answer is named and left out. With --kubeconfig the nodes are asked through a SupportBundle.
     #[command(after_help = "Example: addax support-bundle --file trouble.tar.gz")]
     SupportBundle {
         /// A file that does not exist yet; addax-support-<time>.tar.gz unless given.
@@ -142,14 +169,13 @@ enum Command {
         /// Where metrics are served, or `off`; what the cluster's layout says unless given.
         #[arg(long, value_name = "IP:PORT")]
         metrics: Option<serve::MetricsAddress>,
+        /// Where webhooks are served to Kubernetes' API server.
+        #[arg(long, value_name = "IP:PORT", requires = "address")]
+        webhook: Option<std::net::SocketAddr>,
+        /// A name or IP address by which that calls them, beside the Service's; may be repeated.
+        #[arg(long, value_name = "NAME", requires = "webhook")]
+        webhook_name: Vec<String>,
     },
-}
-
-#[derive(Debug, Args)]
-struct NodeArgs {
-    /// Name of the node.
-    #[arg(long)]
-    node: String,
 }
 
 #[derive(Debug, Args)]
@@ -169,11 +195,22 @@ struct AgentArgs {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    serve::start_logging(matches!(cli.command, Command::Apiserver | Command::Agent(_) | Command::Manager { .. }));
+    let service = match cli.command {
+        Command::Apiserver => Some("addax-apiserver"),
+        Command::Agent(_) => Some("addax-agent"),
+        Command::Manager { .. } => Some("addax-manager"),
+        _ => None,
+    };
     // One provider for all of TLS; the error only says that it is set already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let made = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let result = made.map_err(anyhow::Error::from).and_then(|runtime| runtime.block_on(run(cli)));
+    let result = made.map_err(anyhow::Error::from).and_then(|runtime| {
+        let traces = runtime.block_on(async { telemetry::start(service) })?;
+        let result = runtime.block_on(run(cli));
+        // The last spans are lost when the collector is away.
+        let _ = traces.map(|traces| traces.shutdown());
+        result
+    });
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -219,6 +256,27 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Node { verb } => {
             verbs::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
         }
+        Command::EngineImage { verb } => {
+            verbs::engine_image::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet)
+                .await
+        }
+        Command::Orphan { verb } => {
+            verbs::orphan::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
+        }
+        Command::Top(args) => {
+            verbs::top::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output).await
+        }
+        Command::PreUpgrade => {
+            verbs::upgrade::before(&client(&layout?, cli.kubeconfig.as_deref()).await?, cli.output).await
+        }
+        Command::PostUpgrade { timeout } => {
+            verbs::upgrade::after(&client(&layout?, cli.kubeconfig.as_deref()).await?, timeout, cli.output, cli.quiet)
+                .await
+        }
+        Command::Uninstall(args) => {
+            verbs::uninstall::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output, cli.quiet)
+                .await
+        }
         Command::Hugepages { verb } => verbs::hugepages::run(verb, cli.output),
         Command::Doctor(args) => doctor::run(&args, cli.output),
         Command::SupportBundle { file } => {
@@ -235,9 +293,12 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Agent(args) => {
             let AgentArgs { node, data_plane, data_plane_socket, data_plane_arg } = args;
             let given = DataPlaneArgs { program: data_plane, args: data_plane_arg, socket: data_plane_socket };
-            serve::agent(&layout?, &node.node, given).await
+            serve::agent(&layout?, &node, cli.kubeconfig.as_deref(), given).await
         }
-        Command::Manager { node, metrics } => serve::manager(&layout?, &node.node, metrics).await,
+        Command::Manager { node, metrics, webhook, webhook_name: names } => {
+            let webhook = webhook.map(|listen| addax_manager::webhook::WebhookConfig { listen, names });
+            serve::manager(&layout?, &node, cli.kubeconfig.as_deref(), metrics, webhook).await
+        }
     }
 }
 

@@ -1,8 +1,13 @@
-//! The programs of a node and of a local cluster: API server, agent, manager, by the cluster's layout.
+//! The programs of a node and of a local cluster: API server, agent, manager, by the cluster's layout or by their arguments.
 //!
 //! *When things fail.* Each ends with an error that says what it could not start. SIGTERM and SIGINT end them in order.
 
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use addax_manager::webhook::WebhookConfig;
 use anyhow::{Context, Result};
+use kube::config::Kubeconfig;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -21,11 +26,11 @@ const ENGINE: &str = "addax-engine";
 #[derive(Debug, Clone, Default)]
 pub struct DataPlaneArgs {
     /// The program to run.
-    pub program: Option<std::path::PathBuf>,
+    pub program: Option<PathBuf>,
     /// More arguments for it.
     pub args: Vec<String>,
     /// The socket of one that somebody else runs.
-    pub socket: Option<std::path::PathBuf>,
+    pub socket: Option<PathBuf>,
 }
 
 /// Where a manager serves its metrics, if at all.
@@ -44,13 +49,72 @@ impl std::str::FromStr for MetricsAddress {
     }
 }
 
-/// Starts logging to standard error: quiet for verbs, `info` for programs that run on; `ADDAX_LOG` overrides.
-pub fn start_logging(resident: bool) {
-    use tracing_subscriber::EnvFilter;
-    // A verb's own error tells what the client met, in one sentence.
-    let default = if resident { "info" } else { "warn,kube_client=off" };
-    let filter = EnvFilter::try_from_env("ADDAX_LOG").unwrap_or_else(|_| EnvFilter::new(default));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
+/// Which node a program is of. With `--address` it is no node of a local cluster.
+#[derive(Debug, clap::Args)]
+pub struct NodeArgs {
+    /// Name of the node; in Kubernetes, its name there.
+    #[arg(long)]
+    node: String,
+    /// Where the node's agent listens, for a node of any other cluster than a local one. The API is then that of --kubeconfig,
+    /// or of the pod; --dir holds the node's state.
+    #[arg(long, value_name = "IP:PORT", requires = "tls_dir")]
+    address: Option<SocketAddr>,
+    /// Folder with ca.crt, tls.crt and tls.key: what managers and agents show each other. tls.crt names the IP address.
+    #[arg(long, value_name = "FOLDER", requires = "address")]
+    tls_dir: Option<PathBuf>,
+    /// Port of NVMe/TCP at that IP address. Volumes with processes of their own take those behind it.
+    #[arg(long, default_value_t = 4420, requires = "address")]
+    data_port: u16,
+}
+
+/// What the programs of a node are run with.
+struct Site {
+    agent: SocketAddr,
+    data_port: u16,
+    metrics_port: u16,
+    identity: Identity,
+    client: kube::Client,
+    /// Which of this machine's nodes it is.
+    index: usize,
+    data_plane: Option<PathBuf>,
+    /// Bytes of the disk that it begins with.
+    disk_size: Option<i64>,
+}
+
+impl Site {
+    async fn of(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>) -> Result<Self> {
+        if let Some((agent, tls_dir)) = args.address.zip(args.tls_dir.as_ref()) {
+            let client = match kubeconfig {
+                Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await?,
+                None => kube::Client::try_default().await.context("no --kubeconfig is given, and this is no pod")?,
+            };
+            let (data_port, metrics_port, identity) =
+                (args.data_port, cluster::layout::metrics_port(), Identity::of(tls_dir, "tls"));
+            return Ok(Self {
+                agent,
+                data_port,
+                metrics_port,
+                identity,
+                client,
+                index: 0,
+                data_plane: None,
+                disk_size: None,
+            });
+        }
+        let cluster = layout.require()?;
+        let node = cluster.node(&args.node)?;
+        let kubeconfig = pki::kubeconfig(&layout.pki(), &node.name, &cluster.api_url())?;
+        Ok(Self {
+            agent: cluster.agent_address(node),
+            data_port: cluster.data_port,
+            metrics_port: cluster.metrics_port,
+            identity: Identity::of(&layout.pki(), &node.name),
+            client: cluster::client_from(Kubeconfig::from_yaml(&kubeconfig)?).await?,
+            index: cluster.nodes.iter().position(|other| other == node).unwrap_or(0),
+            data_plane: node.data_plane.clone(),
+            disk_size: Some(cluster.disk_size),
+        })
+    }
 }
 
 /// Cancelled by SIGTERM or SIGINT.
@@ -77,6 +141,7 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
         data_file: Some(layout.api_file()),
         tls: Some(addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, require_client_certificate: true }),
         crds: addax_api::crds(),
+        hooks: addax_manager::webhook::hooks(),
         ..addax_apiserver::ServerConfig::default()
     };
     let shutdown = on_signals()?;
@@ -86,20 +151,13 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// A client as the node itself.
-async fn node_client(layout: &Layout, node: &str) -> Result<kube::Client> {
-    let cluster = layout.require()?;
-    let text = pki::kubeconfig(&layout.pki(), node, &cluster.api_url())?;
-    cluster::client_from(kube::config::Kubeconfig::from_yaml(&text)?).await
-}
-
 /// Runs a node's agent.
-pub async fn agent(layout: &Layout, name: &str, given: DataPlaneArgs) -> Result<()> {
-    let cluster = layout.require()?;
-    let node = cluster.node(name)?;
-    let identity = Identity::of(&layout.pki(), name);
+pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, given: DataPlaneArgs) -> Result<()> {
+    let Site { agent, data_port, identity, client, index, data_plane, .. } = Site::of(layout, args, kubeconfig).await?;
+    let name = args.node.as_str();
+    std::fs::create_dir_all(layout.run()).with_context(|| format!("make {}", layout.run().display()))?;
     let bundled = std::env::current_exe()?.with_file_name(ENGINE);
-    let chosen = given.program.or_else(|| node.data_plane.clone()).unwrap_or(bundled);
+    let chosen = given.program.or(data_plane).unwrap_or(bundled);
     let is_bundled = chosen.file_name().is_some_and(|name| name == ENGINE);
     let mut extra_args = given.args;
     if !is_bundled {
@@ -107,13 +165,12 @@ pub async fn agent(layout: &Layout, name: &str, given: DataPlaneArgs) -> Result<
         extra_args.push("--disable-cpumask-locks".to_owned());
     }
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let index = cluster.nodes.iter().position(|n| n.name == name).unwrap_or(0);
     let config = addax_agent::AgentConfig {
         node: name.to_owned(),
-        listen: cluster.agent_address(node),
+        listen: agent,
         data_plane: addax_agent::DataPlaneConfig {
             program: given.socket.is_none().then_some(chosen),
-            address: std::net::SocketAddr::new(node.address, cluster.data_port),
+            address: SocketAddr::new(agent.ip(), data_port),
             rpc_socket: given.socket.unwrap_or_else(|| layout.engine_socket(name)),
             cores: format!("[{}]", index % processors),
             memory_mib: if is_bundled { ENGINE_MEMORY_MIB } else { STOCK_MEMORY_MIB },
@@ -129,28 +186,30 @@ pub async fn agent(layout: &Layout, name: &str, given: DataPlaneArgs) -> Result<
         }),
     };
     let shutdown = on_signals()?;
-    let client = node_client(layout, name).await?;
     addax_agent::Agent::run(config, client, shutdown).await.context("agent")
 }
 
 /// Runs a node's manager.
-pub async fn manager(layout: &Layout, name: &str, metrics: Option<MetricsAddress>) -> Result<()> {
-    let cluster = layout.require()?;
-    let node = cluster.node(name)?;
-    let (ca_pem, cert_pem, key_pem) = Identity::of(&layout.pki(), name).read()?;
-    let disk = layout.disk_file(name);
+pub async fn manager(
+    layout: &Layout,
+    args: &NodeArgs,
+    kubeconfig: Option<&Path>,
+    metrics: Option<MetricsAddress>,
+    webhook: Option<WebhookConfig>,
+) -> Result<()> {
+    let Site { agent, metrics_port, identity, client, disk_size, .. } = Site::of(layout, args, kubeconfig).await?;
+    let (ca_pem, cert_pem, key_pem) = identity.read()?;
+    let disk = |size| addax_api::node::DiskSpec::file(&layout.disk_file(&args.node).to_string_lossy(), size);
     let config = addax_manager::ManagerConfig {
-        node: name.to_owned(),
-        agent_address: cluster.agent_address(node).to_string(),
-        default_disk: Some((
-            "disk-1".to_owned(),
-            addax_api::node::DiskSpec::file(&disk.to_string_lossy(), cluster.disk_size),
-        )),
-        client: node_client(layout, name).await?,
+        node: args.node.clone(),
+        agent_address: agent.to_string(),
+        default_disk: disk_size.map(|size| ("disk-1".to_owned(), disk(size))),
+        client,
+        webhook,
         tls: Some(addax_manager::TlsFiles { ca_pem, cert_pem, key_pem }),
         namespace: addax_api::NAMESPACE.to_owned(),
         metrics: match metrics {
-            None => Some(std::net::SocketAddr::new(node.address, cluster.metrics_port)),
+            None => Some(SocketAddr::new(agent.ip(), metrics_port)),
             Some(MetricsAddress(address)) => address,
         },
     };

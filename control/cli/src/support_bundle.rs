@@ -4,8 +4,8 @@
 //! bundle.json                        version, time, and what could not be had
 //! host.json                          what `addax doctor` finds
 //! objects/<plural>.json              Addax's kinds, events, leases
-//! logs/<program>.log                 of a local cluster: the end of each
-//! data-planes/<node>/<method>.json   of a local cluster: devices, mirrors, subsystems, counters
+//! logs/<program>.log                 the end of each; in Kubernetes, of the pods of the namespace
+//! data-planes/<node>/<method>.json   devices, mirrors, subsystems, counters
 //! ```
 //! *Invariant.* No secrets: only what is listed here is read, so neither Secrets nor certificates, keyrings or saved
 //! configurations; and annotations, in which anybody may have put anything, are left out.
@@ -15,41 +15,34 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
+use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use addax_agent::rpc;
-use addax_api::{GROUP, KINDS, NAMESPACE, VERSION};
+use addax_agent::diagnose::{Whereabouts, append, tail};
+use addax_api::support_bundle::{CONDITION_READY, PART_KEY};
+use addax_api::{SupportBundle, SupportBundleSpec, condition};
 use anyhow::{Context, Result};
 use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
-use kube::{Api, Client};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use kube::api::{DynamicObject, ListParams, LogParams, PostParams};
+use kube::{Api, Client, ResourceExt};
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cluster::layout::Layout;
 use crate::doctor::{self, DoctorArgs};
 use crate::output::{self, Format};
-use crate::verbs::{api_error, progress};
+use crate::verbs::{all_kinds, api, api_error, if_there, progress, untyped, wait_until};
 
 /// Of each question.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// Bytes of the end of a log.
-const LOG_BYTES: u64 = 32 << 20;
-/// What data planes are asked. No answer to these holds a key.
-const METHODS: [&str; 8] = [
-    "spdk_get_version",
-    "framework_get_reactors",
-    "bdev_get_bdevs",
-    "bdev_get_iostat",
-    "bdev_lvol_get_lvstores",
-    "bdev_nvme_get_controllers",
-    "nvmf_get_subsystems",
-    "addax_mirror_get",
-];
+/// How long nodes are waited for, through a SupportBundle.
+const NODES_DEADLINE: Duration = Duration::from_secs(60);
+/// Lines of the end of a pod's log.
+const LOG_LINES: i64 = 20_000;
 
 /// What is said of an archive.
 #[derive(Serialize)]
@@ -62,7 +55,6 @@ struct Summary {
 
 struct Bundle {
     archive: tar::Builder<GzEncoder<File>>,
-    now: Timestamp,
     summary: Summary,
     bar: indicatif::ProgressBar,
 }
@@ -81,11 +73,17 @@ pub async fn run(
     let opened = opened.with_context(|| format!("make {}", file.display()))?;
     let archive = tar::Builder::new(GzEncoder::new(opened, Compression::fast()));
     let summary = Summary { file, entries: 0, missing: BTreeMap::new() };
-    let mut bundle = Bundle { archive, now, summary, bar: progress(quiet, String::new()) };
+    let mut bundle = Bundle { archive, summary, bar: progress(quiet, String::new()) };
 
     bundle.json("host.json", Ok(doctor::examine(Path::new("/"), &DoctorArgs::default())))?;
     if let Some(client) = bundle.had("objects", client) {
         bundle.objects(&client).await?;
+        if local.is_none() {
+            let logs = bundle.pod_logs(&client).await;
+            bundle.had("logs", logs);
+            let parts = tokio::time::timeout(NODES_DEADLINE + DEADLINE, bundle.parts(&client)).await;
+            bundle.had("data-planes", parts.context("the API does not answer").flatten());
+        }
     }
     if let Some(layout) = local {
         bundle.logs(layout)?;
@@ -112,12 +110,8 @@ impl Bundle {
     /// Fails only when the archive cannot be written.
     fn add(&mut self, name: &str, bytes: Result<Vec<u8>>) -> Result<()> {
         let Some(bytes) = self.had(name, bytes) else { return Ok(()) };
-        let mut header = tar::Header::new_gnu();
-        header.set_size(bytes.len() as u64);
-        header.set_mode(0o600);
-        header.set_mtime(self.now.as_second().unsigned_abs());
         self.summary.entries += 1;
-        let written = self.archive.append_data(&mut header, format!("addax-support/{name}"), bytes.as_slice());
+        let written = append(&mut self.archive, &format!("addax-support/{name}"), &bytes);
         written.with_context(|| format!("write {}", self.summary.file.display()))
     }
 
@@ -126,11 +120,10 @@ impl Bundle {
     }
 
     async fn objects(&mut self, client: &Client) -> Result<()> {
-        let ours = KINDS.iter().map(|kind| (GROUP, VERSION, kind.kind, kind.plural));
-        let others = [("events.k8s.io", "v1", "Event", "events"), ("coordination.k8s.io", "v1", "Lease", "leases")];
-        for (group, version, kind, plural) in ours.chain(others) {
-            let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), plural);
-            let listed = list(&Api::namespaced_with(client.clone(), NAMESPACE, &resource)).await;
+        let others = [("events.k8s.io", "Event", "events"), ("coordination.k8s.io", "Lease", "leases")];
+        let others = others.map(|(group, kind, plural)| (plural, untyped(client, (group, "v1"), kind, plural)));
+        for (plural, objects) in all_kinds(client).chain(others) {
+            let listed = list(&objects).await;
             self.json(&format!("objects/{plural}.json"), listed)?;
         }
         Ok(())
@@ -139,28 +132,68 @@ impl Bundle {
     fn logs(&mut self, layout: &Layout) -> Result<()> {
         let files = self.had("logs", fs::read_dir(layout.log()).map_err(Into::into));
         for file in files.into_iter().flatten().flatten() {
-            self.add(&format!("logs/{}", file.file_name().display()), tail(&file.path()))?;
+            self.add(&format!("logs/{}", file.file_name().display()), tail(&file.path()).map_err(Into::into))?;
         }
         Ok(())
     }
 
     async fn data_planes(&mut self, layout: &Layout) -> Result<()> {
         for node in self.had("data-planes", layout.require()).into_iter().flat_map(|cluster| cluster.nodes) {
-            let log = layout.node_dir(&node.name).join("agent").join(addax_agent::supervise::process::LOG_FILE);
-            self.add(&format!("logs/{}-data-plane.log", node.name), tail(&log))?;
-            let folder = format!("data-planes/{}", node.name);
-            let connected = rpc::Client::connect(&layout.engine_socket(&node.name)).await;
-            let Some(plane) = self.had(&folder, connected.map_err(Into::into)) else { continue };
-            for method in METHODS {
-                let answer = plane.call(method, Value::Null, DEADLINE).await;
-                let hangs = matches!(answer, Err(rpc::RpcError::Timeout { .. }));
-                self.json(&format!("{folder}/{method}.json"), answer.map_err(Into::into))?;
-                if hangs {
-                    break;
-                }
+            let (runtime_dir, socket) = (layout.node_dir(&node.name).join("agent"), layout.engine_socket(&node.name));
+            for (name, content) in (Whereabouts { node: node.name, runtime_dir, socket }).gather().await {
+                self.add(&name, content.map_err(anyhow::Error::msg))?;
             }
         }
         Ok(())
+    }
+
+    async fn pod_logs(&mut self, client: &Client) -> Result<()> {
+        let pods =
+            tokio::time::timeout(DEADLINE, untyped(client, ("", "v1"), "Pod", "pods").list(&ListParams::default()))
+                .await?;
+        for pod in if_there(pods)?.into_iter().flatten() {
+            for container in pod.data["spec"]["containers"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|found| found["name"].as_str())
+            {
+                let params = LogParams {
+                    container: Some(container.to_owned()),
+                    tail_lines: Some(LOG_LINES),
+                    ..LogParams::default()
+                };
+                let log = async {
+                    Ok(tokio::time::timeout(DEADLINE, api::<Pod>(client).logs(&pod.name_any(), &params))
+                        .await??
+                        .into_bytes())
+                };
+                self.add(&format!("logs/{}-{container}.log", pod.name_any()), log.await)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What the nodes tell through a SupportBundle, which goes by itself afterwards.
+    async fn parts(&mut self, client: &Client) -> Result<()> {
+        let (bundles, name) = (api::<SupportBundle>(client), uuid::Uuid::new_v4().to_string());
+        let spec = SupportBundleSpec { description: "addax support-bundle".to_owned(), ttl_seconds: 120 };
+        bundles.create(&PostParams::default(), &SupportBundle::new(&name, spec)).await.map_err(api_error)?;
+        let status = wait_until(&bundles, &name, NODES_DEADLINE, "answered by managers", |bundle| {
+            bundle?.status.clone().filter(|status| condition::is_true(&status.conditions, CONDITION_READY))
+        })
+        .await?;
+        for part in status.parts.values() {
+            let part = api::<ConfigMap>(client).get(part).await.map_err(api_error)?;
+            let packed = part.binary_data.and_then(|mut data| data.remove(PART_KEY)).unwrap_or_default();
+            for entry in tar::Archive::new(flate2::read::GzDecoder::new(packed.0.as_slice())).entries()? {
+                let (mut entry, mut bytes) = (entry?, Vec::new());
+                entry.read_to_end(&mut bytes)?;
+                self.add(&entry.path()?.to_string_lossy(), Ok(bytes))?;
+            }
+        }
+        let missing = condition::get(&status.conditions, CONDITION_READY).filter(|ready| !ready.message.is_empty());
+        missing.map_or(Ok(()), |ready| Err(anyhow::anyhow!("{}", ready.message)))
     }
 }
 
@@ -171,12 +204,4 @@ async fn list(api: &Api<DynamicObject>) -> Result<Vec<DynamicObject>> {
         (object.metadata.annotations, object.metadata.managed_fields) = (None, None);
     }
     Ok(objects)
-}
-
-fn tail(path: &Path) -> Result<Vec<u8>> {
-    let mut file = File::open(path)?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES)))?;
-    let mut bytes = Vec::new();
-    file.take(LOG_BYTES).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }

@@ -18,10 +18,11 @@ use tokio_util::task::TaskTracker;
 use crate::act::Actor;
 use crate::agents::Agents;
 use crate::controllers::Controllers;
-use crate::datastore::{Datastore, watch};
+use crate::datastore::{Datastore, kubernetes, watch};
 use crate::lease::LeaseKeeper;
 use crate::metrics;
 use crate::tls::TlsFiles;
+use crate::webhook::{self, WebhookConfig};
 
 /// What a manager is run with.
 #[derive(Clone)]
@@ -40,6 +41,8 @@ pub struct ManagerConfig {
     pub namespace: String,
     /// Where metrics are served.
     pub metrics: Option<SocketAddr>,
+    /// Where webhooks are served.
+    pub webhook: Option<WebhookConfig>,
 }
 
 impl std::fmt::Debug for ManagerConfig {
@@ -105,14 +108,17 @@ impl Manager {
 
     fn new(config: ManagerConfig) -> Result<Self, ManagerError> {
         addax_api::name::validate_node_name(&config.node)?;
-        if config.agent_address.parse::<std::net::SocketAddr>().is_err() {
+        let Ok(agent) = config.agent_address.parse::<SocketAddr>() else {
             return Err(ManagerError::AgentAddress { value: config.agent_address });
-        }
+        };
         if config.namespace != addax_api::NAMESPACE {
             return Err(ManagerError::Namespace { value: config.namespace });
         }
+        let reached =
+            |at: SocketAddr| if at.ip().is_unspecified() { SocketAddr::new(agent.ip(), at.port()) } else { at };
         let this_node = ThisNode {
             name: config.node.clone(),
+            metrics_address: config.metrics.map(|at| reached(at).to_string()).unwrap_or_default(),
             agent_address: config.agent_address.clone(),
             default_disk: config.default_disk.clone(),
         };
@@ -126,8 +132,20 @@ impl Manager {
         let ManagerConfig { client, namespace, node, .. } = &self.config;
         let end = self.end.token().clone();
         if let Some(address) = self.config.metrics {
-            self.tasks.spawn(end.clone().run_until_cancelled_owned(metrics::serve(self.store.clone(), address)));
+            self.tasks.spawn(end.clone().run_until_cancelled_owned(metrics::serve(
+                self.store.clone(),
+                self.agents.clone(),
+                address,
+            )));
         }
+        if let Some(config) = self.config.webhook.clone() {
+            self.tasks.spawn(end.clone().run_until_cancelled_owned(webhook::run(
+                self.store.clone(),
+                client.clone(),
+                config,
+            )));
+        }
+        self.tasks.spawn(end.clone().run_until_cancelled_owned(kubernetes::run(self.store.clone(), client.clone())));
         let synced = watch::start(&self.store, client, namespace, &self.tasks, &end);
         if shutdown.run_until_cancelled(all_listed(synced)).await.is_none() {
             return;

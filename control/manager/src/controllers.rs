@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use addax_plan::action::{Key, Kind};
+use addax_plan::ownership::{Verdict, verdict};
 use futures::FutureExt;
 use jiff::Timestamp;
 use tokio::task::JoinSet;
@@ -61,7 +62,13 @@ impl Controllers {
                 () = shutdown.cancelled() => break,
                 Some(_) = passes.join_next() => {}
                 key = self.store.queue(kind).next(), if passes.len() < PASSES_AT_ONCE => {
-                    passes.spawn(self.clone().pass(key));
+                    // Most objects are other managers': they cost no task, no trace and no count.
+                    if self.store.read(|observed| verdict(observed, &key, Timestamp::now())) == Verdict::NotMine {
+                        self.store.queue(kind).done(&key, Outcome::Done(None));
+                        tokio::task::coop::consume_budget().await;
+                    } else {
+                        passes.spawn(self.clone().pass(key));
+                    }
                 }
             }
         }

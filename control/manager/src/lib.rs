@@ -11,7 +11,7 @@
 //! ```
 //!
 //! *Invariants.* Decisions are made by `addax_plan` alone. One place reads into the snapshot (`datastore`), one place
-//! writes to the API server (`act`; the lease of the node is the exception, `lease`). A manager acts only while its
+//! writes to the API server (`act`; the node's `lease` and the `webhook`s' certificate apart). A manager acts only while its
 //! node's lease holds, and only on what its node owns.
 //!
 //! *When things fail.* Nothing is given up: watches, streams, renewals and passes are repeated with growing delays.
@@ -31,6 +31,7 @@ mod lease;
 pub mod metrics;
 mod queue;
 mod tls;
+pub mod webhook;
 
 pub use bootstrap::{Manager, ManagerConfig, ManagerError};
 pub use tls::TlsFiles;

@@ -7,7 +7,8 @@ use super::matrix::Device;
 use super::results::{CellResult, Figure, IOPS, P50, P99, P99_9, Race, summary};
 use super::svg::{self, Group, Latencies, Row, escape};
 
-const STYLE: &str = "
+/// The style sheet that the plots of [`svg`] need.
+pub const STYLE: &str = "
 :root { color-scheme: light dark; --ink: #1c2024; --soft: #60656c; --line: #d9dce1; --ground: #fff; --addax: #0b66c3;
   --spdk: #c2571a; --floor: #8b8d98; --bad: #c62a2f; }
 @media (prefers-color-scheme: dark) { :root { --ink: #edeef0; --soft: #a4a9b3; --line: #363a3f; --ground: #111113;

@@ -46,7 +46,8 @@ pub struct Cluster {
     pub nodes: Vec<NodeLayout>,
 }
 
-fn metrics_port() -> u16 {
+/// The usual port of metrics.
+pub fn metrics_port() -> u16 {
     9808
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Serialised, they are a merge patch of the spec that holds just what was given. The API checks it.
 
-use addax_api::placement::{AutoBalance, DataLocality};
+use addax_api::placement::{AutoBalance, DataLocality, Isolation};
 use addax_api::{Volume, VolumeSpec};
 use anyhow::Result;
 use clap::Args;
@@ -38,6 +38,12 @@ pub struct Choices {
     /// Whether copies that it lacks are rebuilt while nobody has it attached.
     #[arg(long = "offline-rebuild", value_name = "BOOL")]
     offline_replica_rebuilding: Option<bool>,
+    /// Whether its engine shares the node's process or has its own. Holds from the next attachment on.
+    #[arg(long, value_parser = PossibleValuesParser::new(Isolation::WORDS), value_name = "PER")]
+    isolation: Option<String>,
+    /// The engine image of a process of its own; '' for the node's. One that has such a process changes over under I/O.
+    #[arg(long, value_name = "NAME")]
+    engine_image: Option<String>,
     /// Tags that the node of a new copy must have, with commas between; '' for none.
     #[arg(long, value_parser = tags, value_name = "TAGS")]
     node_selector: Option<Value>,

@@ -4,22 +4,28 @@
 mod choices;
 mod clone;
 pub mod disk;
+pub mod engine_image;
 pub mod events;
 mod expand;
 pub mod hugepages;
 pub mod node;
+pub mod orphan;
 mod recovery;
 pub mod recurring_job;
 mod room;
 pub mod setting;
 pub mod snapshot;
+pub mod top;
+mod trim;
+pub mod uninstall;
+pub mod upgrade;
 mod verify;
 pub mod volume;
 
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use kube::api::{Patch, PatchParams};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams};
 use kube::{Api, Client};
 use serde_json::{Map, Value, json};
 
@@ -72,6 +78,34 @@ where
     K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
 {
     Api::namespaced(client.clone(), addax_api::NAMESPACE)
+}
+
+/// The objects of a kind in Addax's namespace, untyped.
+pub fn untyped(client: &Client, (group, version): (&str, &str), kind: &str, plural: &str) -> Api<DynamicObject> {
+    let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), plural);
+    Api::namespaced_with(client.clone(), addax_api::NAMESPACE, &resource)
+}
+
+/// Each of Addax's kinds by its plural, untyped.
+pub fn all_kinds(client: &Client) -> impl Iterator<Item = (&'static str, Api<DynamicObject>)> {
+    addax_api::KINDS
+        .iter()
+        .map(|info| (info.plural, untyped(client, (addax_api::GROUP, addax_api::VERSION), info.kind, info.plural)))
+}
+
+/// `None` for what is not there, be it the object or its whole kind.
+pub fn if_there<T>(answer: kube::Result<T>) -> Result<Option<T>> {
+    match answer {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+        answer => answer.map(Some).map_err(api_error),
+    }
+}
+
+/// Reason and message of a condition; empty when it is not there.
+fn explained(conditions: &[addax_api::Condition], type_: &str) -> (String, String) {
+    addax_api::condition::get(conditions, type_)
+        .map(|found| (found.reason.clone(), found.message.clone()))
+        .unwrap_or_default()
 }
 
 /// The fields of a struct that have a value.

@@ -101,7 +101,7 @@ fn row(node: &Node) -> Vec<String> {
         sum(|d| d.storage_maximum),
         sum(|d| d.storage_available),
         sum(|d| d.storage_scheduled),
-        node.spec.zone.clone(),
+        node.zone().to_owned(),
     ]
 }
 

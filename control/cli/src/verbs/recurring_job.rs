@@ -130,6 +130,8 @@ pub enum TaskChoice {
     SnapshotCleanup,
     /// Delete all snapshots that are not to stay, whoever took them.
     SnapshotDelete,
+    /// Have mounted file systems give back what they do not use.
+    FilesystemTrim,
 }
 
 impl From<TaskChoice> for Task {
@@ -138,6 +140,7 @@ impl From<TaskChoice> for Task {
             TaskChoice::Snapshot => Task::Snapshot,
             TaskChoice::SnapshotCleanup => Task::SnapshotCleanup,
             TaskChoice::SnapshotDelete => Task::SnapshotDelete,
+            TaskChoice::FilesystemTrim => Task::FilesystemTrim,
         }
     }
 }

@@ -188,6 +188,15 @@ pub enum VolumeVerb {
         #[arg(long, default_value_t = 86400, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: u64,
     },
+    /// Have the volume's file systems give back what they do not use. They have to be mounted on the node where it is attached.
+    #[command(after_help = "Example: addax volume trim data")]
+    Trim {
+        /// Name of the volume.
+        name: String,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 1800)]
+        timeout: u32,
+    },
     /// Make one copy the volume although none that has every acknowledged write can be reached. Writes are lost.
     ///
     /// The other copies are set aside: they are not used, and kept until `purge-discarded`. Refused while a copy in sync can
@@ -365,6 +374,10 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
                 eprintln!("{name}: {left}");
             }
             print_one(client, &name, format).await
+        }
+        VolumeVerb::Trim { name, timeout } => {
+            let _bar = progress(quiet, format!("{name}: it is being trimmed"));
+            super::trim::run(client, &name, Duration::from_secs(timeout.into()), format).await
         }
         VolumeVerb::Verify { name, mib_per_second, timeout } => {
             let bar = progress(quiet, format!("{name}: its copies are compared"));

@@ -10,12 +10,14 @@
 //! writes.
 
 mod events;
+mod kubernetes;
 
 use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use addax_api::kubernetes::FIELD_MANAGER;
 use addax_plan::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
 use addax_plan::telling::Teller;
 use jiff::Timestamp;
@@ -29,8 +31,6 @@ use crate::datastore::{Datastore, Stored, with_kind};
 
 /// Deadline of a call of the API server.
 const API_DEADLINE: Duration = Duration::from_secs(15);
-/// What writes are made as.
-const COMPONENT: &str = "addax-manager";
 
 /// Why a pass ended early.
 #[derive(Debug, thiserror::Error)]
@@ -167,6 +167,8 @@ impl Actor {
             Action::Delete { object } => with_kind!(object.kind, K => self.delete::<K>(pass, &object).await),
             Action::Confirm { object } => with_kind!(object.kind, K => self.confirm::<K>(pass, &object).await),
             Action::Agent { node, call } => self.call_agent(&node, &call).await,
+            Action::Kubernetes(write) => self.write_kubernetes(&write).await,
+            Action::Collect { bundle, node } => self.collect(&bundle, &node).await,
             Action::Event { object, severity, reason, message } => {
                 events::tell(self, &object, severity, &reason, message).await;
                 Ok(())
@@ -186,6 +188,7 @@ impl Actor {
             Object::Node(object) => self.create(pass, &object).await,
             Object::InstanceManager(object) => self.create(pass, &object).await,
             Object::Setting(object) => self.create(pass, &object).await,
+            Object::Orphan(object) => self.create(pass, &object).await,
             Object::Snapshot(object) => self.create(pass, &object).await,
         }
     }
@@ -193,7 +196,7 @@ impl Actor {
     async fn create<K: Stored + Serialize>(&self, pass: &mut Pass, object: &K) -> Result<(), ActError> {
         let name = object.name_any();
         let call = Call { doing: "create", kind: K::KIND, name: &name };
-        let params = PostParams { field_manager: Some(COMPONENT.to_owned()), ..PostParams::default() };
+        let params = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
         match self.ask(call, self.api::<K>().create(&params, object)).await {
             Ok(new) => {
                 tracing::info!(object = ?call, "done");
@@ -214,7 +217,7 @@ impl Actor {
         let doing = if status { "patch the status of" } else { "patch" };
         let call = Call { doing, kind: K::KIND, name: &object.name };
         patch["metadata"]["resourceVersion"] = json!(pass.version(object));
-        let (api, params, merge) = (self.api::<K>(), PatchParams::apply(COMPONENT), Patch::Merge(&patch));
+        let (api, params, merge) = (self.api::<K>(), PatchParams::apply(FIELD_MANAGER), Patch::Merge(&patch));
         let answer = match status {
             true => self.ask(call, api.patch_status(&object.name, &params, &merge)).await,
             false => self.ask(call, api.patch(&object.name, &params, &merge)).await,
@@ -269,11 +272,13 @@ impl Actor {
         Err(conflict(call))
     }
 
+    /// Writes to our objects are fenced by versions; before anything else the clock is looked at once more.
+    fn check_alive(&self) -> Result<(), ActError> {
+        if self.store.is_alive(Timestamp::now()) { Ok(()) } else { Err(ActError::NotAlive) }
+    }
+
     async fn call_agent(&self, node: &str, call: &AgentCall) -> Result<(), ActError> {
-        // Writes to the API server are fenced by versions; an agent knows none, so look at the clock once more.
-        if !self.store.is_alive(Timestamp::now()) {
-            return Err(ActError::NotAlive);
-        }
+        self.check_alive()?;
         self.agents.call(node, call).await?;
         tracing::info!(node, ?call, "done");
         Ok(())

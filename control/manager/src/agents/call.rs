@@ -8,6 +8,7 @@ use addax_api::{InstanceState, ReplicaAddress};
 use addax_plan::action::{AgentCall, DeleteBy, Recovery, Revert, SnapshotCopying};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
+use pb::data_planes_client::DataPlanesClient;
 use pb::disks_client::DisksClient;
 use pb::engines_client::EnginesClient;
 use pb::replicas_client::ReplicasClient;
@@ -42,6 +43,7 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::StopReplica { .. }
         | AgentCall::DeleteReplica { .. }
         | AgentCall::RemoveDisk { .. }
+        | AgentCall::PutImage { .. }
         | AgentCall::RecoverVolume(_)
         | AgentCall::CreateSnapshot { .. }
         | AgentCall::RevertVolume(_)
@@ -52,6 +54,9 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::StartReplica { .. }
         | AgentCall::StartEngine { .. }
         | AgentCall::SetRebuildLimit { .. }
+        | AgentCall::RemoveImage(_)
+        | AgentCall::UseImage(_)
+        | AgentCall::TrimVolume { .. }
         | AgentCall::CopySnapshot(_)
         | AgentCall::AddReplica { .. } => SHORT_DEADLINE,
     }
@@ -101,11 +106,30 @@ async fn send(
             let _: pb::DeleteReplicaResponse = ask!(ReplicasClient.delete_replica, message);
             Some(AgentChange::Replica(name, None))
         }
-        AgentCall::StartEngine { volume, size_bytes, replicas, allowed_hosts, uuid, checksums, write_through } => {
+        AgentCall::StartEngine {
+            volume,
+            size_bytes,
+            replicas,
+            allowed_hosts,
+            uuid,
+            checksums,
+            write_through,
+            own_process,
+        } => {
+            let (isolated, image) = (own_process.is_some(), own_process.unwrap_or_default());
             let replicas = replicas.into_iter().map(|(name, address)| member(name, address)).collect();
             let size_bytes = bytes(size_bytes);
-            let message =
-                pb::StartEngineRequest { volume, size_bytes, replicas, allowed_hosts, uuid, checksums, write_through };
+            let message = pb::StartEngineRequest {
+                volume,
+                size_bytes,
+                replicas,
+                allowed_hosts,
+                uuid,
+                checksums,
+                write_through,
+                isolated,
+                image,
+            };
             engine(ask!(EnginesClient.start_engine, message))
         }
         AgentCall::StopEngine { volume } => engine(ask!(EnginesClient.stop_engine, pb::StopEngineRequest { volume })),
@@ -119,6 +143,21 @@ async fn send(
         AgentCall::SetAllowedHosts { volume, allowed_hosts } => {
             let message = pb::SetAllowedHostsRequest { volume, allowed_hosts };
             engine(ask!(EnginesClient.set_allowed_hosts, message))
+        }
+        AgentCall::TrimVolume { volume, id } => {
+            engine(ask!(EnginesClient.trim_volume, pb::TrimVolumeRequest { volume, id }))
+        }
+        AgentCall::PutImage { name, program, sha256 } => {
+            let _: pb::ImageResponse = ask!(DataPlanesClient.put_image, pb::PutImageRequest { name, program, sha256 });
+            None
+        }
+        AgentCall::RemoveImage(name) => {
+            let _: pb::ImageResponse = ask!(DataPlanesClient.remove_image, pb::ImageRequest { name });
+            None
+        }
+        AgentCall::UseImage(name) => {
+            let _: pb::ImageResponse = ask!(DataPlanesClient.use_image, pb::ImageRequest { name });
+            None
         }
         AgentCall::SetRebuildLimit { bytes_per_second } => {
             // The agent tells anew what it is.

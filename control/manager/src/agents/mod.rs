@@ -16,7 +16,9 @@ use std::time::Duration;
 use addax_plan::action::{AgentCall, Key, Kind};
 use addax_plan::observed::{Observed, Tabled};
 use addax_plan::ownership::{self, Verdict};
+use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
+use pb::data_planes_client::DataPlanesClient;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
@@ -26,6 +28,8 @@ use crate::datastore::{AgentInstance, Datastore, Refusal};
 
 /// Longest time for a connection to be made.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+/// Longest time for the state of data planes to be gathered.
+const DIAGNOSE_DEADLINE: Duration = Duration::from_secs(30);
 /// How often a silent connection is probed, and how long a probe may take.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const PROBE_DEADLINE: Duration = Duration::from_secs(5);
@@ -121,10 +125,7 @@ impl Agents {
 
     /// Asks an agent. What it answers, or that it failed, is in the snapshot afterwards.
     pub(crate) async fn call(&self, node: &str, call: &AgentCall) -> Result<(), CallError> {
-        let channel = self.lock().get(node).map(|open| open.channel.clone());
-        let Some(channel) = channel else {
-            return Err(CallError::NotConnected { node: node.to_owned() });
-        };
+        let channel = self.channel(node)?;
         let target = call.target();
         let mark = self.store.agent_mark(node, &AgentInstance::of(&target));
         match call::call(&self.store, node, channel, call).await {
@@ -138,6 +139,25 @@ impl Agents {
                 Err(CallError::Refused { node: node.to_owned(), status: Box::new(status) })
             }
         }
+    }
+
+    /// What the node's engines have counted.
+    pub(crate) async fn io_stats(&self, node: &str) -> Result<pb::GetIoStatsResponse, CallError> {
+        within(node, PROBE_DEADLINE, DataPlanesClient::new(self.channel(node)?).get_io_stats(pb::GetIoStatsRequest {}))
+            .await
+    }
+
+    /// State and logs of the node's data planes.
+    pub(crate) async fn diagnose(&self, node: &str) -> Result<pb::DiagnoseResponse, CallError> {
+        within(node, DIAGNOSE_DEADLINE, DataPlanesClient::new(self.channel(node)?).diagnose(pb::DiagnoseRequest {}))
+            .await
+    }
+
+    fn channel(&self, node: &str) -> Result<Channel, CallError> {
+        self.lock()
+            .get(node)
+            .map(|open| open.channel.clone())
+            .ok_or_else(|| CallError::NotConnected { node: node.to_owned() })
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
@@ -156,6 +176,19 @@ impl Agents {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Open>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+async fn within<T>(
+    node: &str,
+    deadline: Duration,
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, CallError> {
+    let answer = tokio::time::timeout(deadline, call)
+        .await
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+    answer
+        .map(tonic::Response::into_inner)
+        .map_err(|status| CallError::Refused { node: node.to_owned(), status: Box::new(status) })
 }
 
 /// The nodes whose agents this manager speaks to, with their addresses.

@@ -6,7 +6,10 @@ use addax_api::integrity::{Damage, DamageOutcome};
 use addax_api::node::{DiskType, RemoteNamespace, UnmanagedLvol};
 use addax_api::replica::SnapshotProgress;
 use addax_api::{Address, InstanceState};
-use addax_plan::observed::{AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, DiskWish, MemberMode};
+use addax_plan::observed::{
+    AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DiskWish, MemberMode, Program,
+    Software,
+};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 
@@ -30,6 +33,11 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
             data_plane_instance: info.data_plane_instance,
             api_version: API_VERSION,
             rebuild_limit: info.rebuild_limit,
+            software: Software {
+                version: info.version,
+                program: info.program.map(program),
+                images: info.images.into_iter().map(|image| (image.name, (image.sha256, image.version))).collect(),
+            },
         },
         Object::Synced(_) => return None,
     })
@@ -41,6 +49,8 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         state: state(replica.state()),
         address: replica.address.and_then(address),
         message: replica.message,
+        volume: replica.volume,
+        disk: replica.disk,
         size_bytes: bytes(replica.size_bytes),
         fresh: replica.fresh,
         source: replica.source_snapshot,
@@ -80,9 +90,25 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         allowed_hosts: engine.allowed_hosts,
         integrity: engine.integrity.map(integrity),
+        program: engine.program.map(program),
+        trim: engine.trim.map(trim),
         changed_at: now,
     };
     AgentChange::Engine(engine.volume, Some(seen))
+}
+
+fn program(pb::Program { wanted, running, error, proven }: pb::Program) -> Program {
+    Program { wanted, running, error, proven }
+}
+
+fn trim(told: pb::Trim) -> AgentTrim {
+    AgentTrim {
+        id: told.id,
+        is_over: told.is_over,
+        file_systems: told.file_systems,
+        bytes: bytes(told.bytes),
+        error: told.error,
+    }
 }
 
 fn integrity(told: pb::Integrity) -> AgentIntegrity {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use addax_plan::action::{CallTarget, Key, Kind};
-use addax_plan::observed::{AgentDisk, AgentEngine, AgentReplica, AgentView, CallFailure, Observed};
+use addax_plan::observed::{AgentDisk, AgentEngine, AgentReplica, AgentView, CallFailure, Observed, Software};
 use addax_plan::related;
 use jiff::{SignedDuration, Timestamp};
 
@@ -39,7 +39,7 @@ impl AgentInstance {
     /// What a call changes.
     pub(crate) fn of(target: &CallTarget) -> Self {
         match target {
-            CallTarget::RebuildLimit => Self::Agent,
+            CallTarget::RebuildLimit | CallTarget::Image(_) | CallTarget::Program => Self::Agent,
             CallTarget::Disk(name) => Self::Disk(name.clone()),
             CallTarget::Replica(name) | CallTarget::ReplicaSnapshot(name, _) | CallTarget::SnapshotCopy(name, _) => {
                 Self::Replica(name.clone())
@@ -48,7 +48,7 @@ impl AgentInstance {
             CallTarget::Recovery(volume, _) | CallTarget::Revert(volume, _) | CallTarget::Expansion(volume, _) => {
                 Self::Record(volume.clone())
             }
-            CallTarget::Verify(volume, _) => Self::Engine(volume.clone()),
+            CallTarget::Verify(volume, _) | CallTarget::Trim(volume) => Self::Engine(volume.clone()),
             CallTarget::Snapshot(name, _) => Self::Snapshot(name.clone()),
         }
     }
@@ -116,6 +116,8 @@ pub(crate) enum AgentChange {
         api_version: u32,
         /// Bytes per second that its rebuilds keep to; 0 for any.
         rebuild_limit: u64,
+        /// Its version and its programs.
+        software: Software,
     },
 }
 
@@ -135,11 +137,12 @@ impl AgentChange {
             Self::Replica(name, replica) => put(&mut view.replicas, name, replica, keep_replica_time),
             Self::Engine(volume, engine) => put(&mut view.engines, volume, engine, keep_engine_time),
             Self::Disk(name, disk) => put(&mut view.disks, name, disk, |_, _| {}),
-            Self::Info { data_plane, data_plane_instance, api_version, rebuild_limit } => {
+            Self::Info { data_plane, data_plane_instance, api_version, rebuild_limit, software } => {
                 let old =
                     (view.data_plane.clone(), view.data_plane_instance.clone(), view.api_version, view.rebuild_limit);
                 let new = (data_plane, data_plane_instance, api_version, rebuild_limit);
-                let differs = old != new;
+                let differs = old != new || view.software != software;
+                view.software = software;
                 (view.data_plane, view.data_plane_instance, view.api_version, view.rebuild_limit) = new;
                 differs
             }
@@ -367,6 +370,8 @@ mod tests {
 
     fn replica(state: InstanceState, second: i64) -> AgentReplica {
         AgentReplica {
+            volume: String::new(),
+            disk: String::new(),
             size_bytes: 1 << 20,
             state,
             message: String::new(),

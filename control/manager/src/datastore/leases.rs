@@ -42,8 +42,10 @@ impl Datastore {
             return;
         };
         let renewed_at = match state.renewals.insert(name.clone(), renewed.0) {
-            // Seen for the first time: it may be old.
-            None => renewed.0.min(now),
+            // Seen for the first time it may be old, or of a clock that is behind: its next renewal is waited for.
+            None => renewed
+                .0
+                .clamp(now.checked_sub(SignedDuration::from_secs(seconds.max(0).into()) / 2).unwrap_or(now), now),
             Some(before) if before == renewed.0 => {
                 state.observed.leases.get(&name).map_or(renewed.0.min(now), |lease| lease.renewed_at)
             }
@@ -168,10 +170,10 @@ mod tests {
     }
 
     #[test]
-    fn an_old_lease_does_not_look_fresh_and_one_from_the_future_lasts_no_longer() {
+    fn an_old_lease_lasts_until_a_renewal_is_overdue_and_one_from_the_future_lasts_no_longer() {
         let store = store();
         store.lease_watched(&lease("n2", 0), at(100));
-        assert!(!alive(&store, "n2", 100));
+        assert!(alive(&store, "n2", 105) && !alive(&store, "n2", 106));
         store.lease_watched(&lease("n3", 500), at(100));
         assert!(alive(&store, "n3", 111) && !alive(&store, "n3", 112));
     }

@@ -19,6 +19,7 @@
 
 mod agents;
 mod kinds;
+pub(crate) mod kubernetes;
 mod leases;
 mod objects;
 pub(crate) mod watch;
@@ -32,9 +33,9 @@ use addax_plan::related;
 use jiff::Timestamp;
 use tokio::sync::Notify;
 
+pub(crate) use addax_plan::with_kind;
 pub(crate) use agents::{AgentChange, AgentInstance, Refusal};
 pub use kinds::Stored;
-pub(crate) use kinds::with_kind;
 pub(crate) use leases::renew_interval;
 
 use crate::metrics::Counters;
@@ -47,6 +48,8 @@ pub struct Datastore {
     queues: BTreeMap<Kind, Queue<Key>>,
     /// An InstanceManager, or who is alive, has changed.
     pub(crate) agents_changed: Notify,
+    /// A Node has changed.
+    pub(crate) nodes_changed: Notify,
     /// A lease has come to life.
     pub(crate) leases_changed: Notify,
     /// Watches have told nothing for too long: they begin anew.
@@ -80,6 +83,7 @@ impl Datastore {
             state: Mutex::new(state),
             queues: Kind::ALL.into_iter().map(|kind| (kind, Queue::default())).collect(),
             agents_changed: Notify::new(),
+            nodes_changed: Notify::new(),
             leases_changed: Notify::new(),
             watches_stale: Notify::new(),
             counters: Counters::default(),

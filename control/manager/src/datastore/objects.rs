@@ -25,6 +25,17 @@ fn version(meta: &ObjectMeta) -> u64 {
     meta.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
+/// The object without what no plan reads, which is most of its bytes. Patches name what changes, so nothing of it is lost.
+pub(super) fn slim<K: Stored>(mut object: K) -> K {
+    let meta = object.meta_mut();
+    (meta.managed_fields, meta.annotations) = (None, None);
+    if matches!(K::KIND, Kind::Replica | Kind::Engine | Kind::VolumeAttachment) {
+        meta.labels = None;
+    }
+    // Lists that were parsed have room to spare; those of a copy have none.
+    object.clone()
+}
+
 impl Datastore {
     /// The watch tells a new or changed object.
     pub fn watched<K: Stored>(&self, object: K) {
@@ -125,8 +136,10 @@ impl Datastore {
             keys
         };
         self.wake(keys);
-        if K::KIND == Kind::InstanceManager {
-            self.agents_changed.notify_one();
+        match K::KIND {
+            Kind::InstanceManager => self.agents_changed.notify_one(),
+            Kind::Node => self.nodes_changed.notify_one(),
+            _ => {}
         }
     }
 }
@@ -155,7 +168,7 @@ impl State {
         if late || ended || old_news {
             return false;
         }
-        K::table_mut(&mut self.observed).put(Arc::new(object));
+        K::table_mut(&mut self.observed).put(Arc::new(slim(object)));
         true
     }
 
@@ -178,6 +191,7 @@ impl State {
             (Kind::Engine, CallTarget::Member(of, _)) => of == volume,
             (Kind::Volume, CallTarget::Recovery(of, _) | CallTarget::Revert(of, _)) => of == name,
             (Kind::Volume, CallTarget::Expansion(of, _) | CallTarget::Verify(of, _)) => of == name,
+            (Kind::Volume, CallTarget::Trim(of)) | (Kind::EngineImage, CallTarget::Image(of)) => of == name,
             _ => false,
         };
         let State { observed: Observed { agents, .. }, failures, .. } = self;

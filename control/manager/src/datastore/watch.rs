@@ -89,7 +89,7 @@ impl<K: Stored> Watch<K> {
     async fn take(&mut self, event: Event<DeserializeGuard<K>>) {
         match event {
             Event::Init => self.listing = Listing::default(),
-            Event::InitApply(DeserializeGuard(Ok(object))) => self.listing.objects.push(object),
+            Event::InitApply(DeserializeGuard(Ok(object))) => self.listing.objects.push(super::objects::slim(object)),
             Event::InitApply(DeserializeGuard(Err(invalid))) => {
                 self.unreadable(&invalid);
                 self.listing.unreadable.extend(invalid.metadata.name);
@@ -154,14 +154,14 @@ async fn watch_leases(store: Arc<Datastore>, api: Api<Lease>, synced: mpsc::Send
 }
 
 /// The next event; `None` when the watch is to begin anew.
-async fn next<E>(store: &Datastore, events: &mut (impl Stream<Item = E> + Unpin)) -> Option<E> {
+pub(super) async fn next<E>(store: &Datastore, events: &mut (impl Stream<Item = E> + Unpin)) -> Option<E> {
     tokio::select! {
         event = events.next() => event,
         () = store.watches_stale.notified() => None,
     }
 }
 
-fn report(store: &Datastore, kind: &'static str, error: &Error) {
+pub(super) fn report(store: &Datastore, kind: &'static str, error: &Error) {
     store.counters.interrupted(kind);
     match error {
         // The server ends watches now and then: this is how it goes.

@@ -73,18 +73,10 @@ pub(super) fn samples(observed: &Observed) -> Samples {
             }
         }
     }
-    let counts = [
-        (Kind::Volume, observed.volumes.len()),
-        (Kind::VolumeAttachment, observed.attachments.len()),
-        (Kind::Engine, observed.engines.len()),
-        (Kind::Replica, observed.replicas.len()),
-        (Kind::Node, observed.nodes.len()),
-        (Kind::InstanceManager, observed.instance_managers.len()),
-        (Kind::Setting, observed.settings.len()),
-        (Kind::Snapshot, observed.snapshots.len()),
-        (Kind::RecurringJob, observed.recurring_jobs.len()),
-    ];
-    counts.iter().for_each(|(kind, count)| samples.add("objects", &[("kind", kind.as_str())], *count as f64));
+    for kind in Kind::ALL {
+        let count = addax_plan::with_kind!(kind, K => K::table(observed).len());
+        samples.add("objects", &[("kind", kind.as_str())], count as f64);
+    }
     samples
 }
 

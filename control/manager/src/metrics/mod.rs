@@ -7,6 +7,7 @@
 //! *When things fail.* An address that cannot be had is tried again ([`serve`]); the manager does its work without.
 
 mod cluster;
+mod io;
 mod serve;
 
 use std::time::Duration;
@@ -65,6 +66,22 @@ pub const METRICS: &[MetricInfo] = &[
         "volume",
         "what its snapshots alone hold, on the copy where that is most",
     ),
+    metric(
+        "volume_io_seconds",
+        "histogram",
+        "volume, op",
+        "how long reads and writes take in the engine; the rate of its sum is the mean queue depth",
+    ),
+    metric("volume_io_bytes", "counter", "volume, op", "bytes read and written"),
+    metric("volume_io_errors", "counter", "volume", "commands that failed"),
+    metric(
+        "replica_io_seconds",
+        "histogram",
+        "volume, replica, op",
+        "how long reads and writes take as the engine sees a copy; the rate of its sum is the mean queue depth",
+    ),
+    metric("replica_io_bytes", "counter", "volume, replica, op", "bytes read and written"),
+    metric("replica_io_errors", "counter", "volume, replica", "commands that failed"),
     metric("rebuild_copied_bytes", "gauge", "volume, replica", "bytes that a rebuild has dealt with"),
     metric("rebuild_total_bytes", "gauge", "volume, replica", "bytes that it has to deal with"),
     metric("recurring_job_failed", "gauge", "job, volume", "1 when the latest run has failed on the volume"),
@@ -107,7 +124,10 @@ pub fn reference() -> String {
         let end = if info.type_ == "counter" { "_total" } else { "" };
         page += &format!("| `{PREFIX}_{}{end}` | {} | {} | {} |\n", info.name, info.type_, info.labels, info.help);
     }
-    page += "\nAlerts that rest on these are in `deploy/monitoring/alerts.yaml`.\n\n\
+    page += "\nAlerts that rest on these are in `deploy/monitoring/alerts.yaml`, a Grafana dashboard beside them. `addax top` shows \
+        the I/O of\nvolumes in a terminal. Counters of I/O begin anew with every engine; a stock data plane has none.\n\n\
+        With `OTEL_EXPORTER_OTLP_ENDPOINT` set (gRPC), a manager sends a trace of each pass to that OpenTelemetry \
+        collector.\n`ADDAX_LOG_FORMAT=json` makes logs JSON; the lines of a pass share its `id`.\n\n\
              This page is made from the program\'s own table: `ADDAX_RECORD=1 cargo test -p addax-manager metrics`.\n";
     page
 }

@@ -1,19 +1,23 @@
-//! `/metrics` over HTTP.
+//! `/metrics` over HTTP, and `/io`: the counters of I/O as JSON, for `addax top`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
+use addax_proto::engine_v1 as pb;
+use axum::extract::State;
 use axum::http::{StatusCode, header::CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Json, Router};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
 use super::PREFIX;
 use super::cluster::Cluster;
+use super::io::Io;
+use crate::agents::Agents;
 use crate::datastore::Datastore;
 
 /// Wait before an address that cannot be had is tried again.
@@ -22,21 +26,17 @@ const RETRY: Duration = Duration::from_secs(30);
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Everything there is to tell, gathered anew for each question.
-pub(super) fn registry(store: &Arc<Datastore>) -> Registry {
+pub(super) fn registry(store: &Arc<Datastore>, io: pb::GetIoStatsResponse) -> Registry {
     let mut registry = Registry::with_prefix(PREFIX);
     store.counters.register(&mut registry);
     registry.register_collector(Box::new(Cluster(store.clone())));
+    registry.register_collector(Box::new(Io(io)));
     registry
 }
 
 /// Serves metrics until it is dropped.
-pub(crate) async fn serve(store: Arc<Datastore>, address: SocketAddr) {
-    let registry = Arc::new(registry(&store));
-    let answer = move || {
-        let registry = registry.clone();
-        async move { text(&registry) }
-    };
-    let router = Router::new().route("/metrics", get(answer));
+pub(crate) async fn serve(store: Arc<Datastore>, agents: Arc<Agents>, address: SocketAddr) {
+    let router = Router::new().route("/metrics", get(text)).route("/io", get(io)).with_state((store, agents));
     loop {
         let result = match TcpListener::bind(address).await {
             Ok(listener) => {
@@ -50,7 +50,16 @@ pub(crate) async fn serve(store: Arc<Datastore>, address: SocketAddr) {
     }
 }
 
-fn text(registry: &Registry) -> Response {
+type Sources = State<(Arc<Datastore>, Arc<Agents>)>;
+
+async fn io(State((store, agents)): Sources) -> Result<Json<pb::GetIoStatsResponse>, (StatusCode, String)> {
+    let node = store.read(|observed| observed.this_node.name.clone());
+    agents.io_stats(&node).await.map(Json).map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+}
+
+async fn text(sources: Sources) -> Response {
+    // That the agent does not answer is what the other metrics tell.
+    let registry = &registry(&sources.0.0, io(sources.clone()).await.unwrap_or_default().0);
     let mut text = String::new();
     match encode(&mut text, registry) {
         Ok(()) => ([(CONTENT_TYPE, OPEN_METRICS)], text).into_response(),

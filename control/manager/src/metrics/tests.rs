@@ -51,7 +51,9 @@ fn store() -> Arc<Datastore> {
 
 fn told() -> String {
     let mut text = String::new();
-    encode(&mut text, &serve::registry(&store())).unwrap();
+    let read = serde_json::json!({"bytes": 4096, "latency_ns": 7_000_000, "buckets": [1, 2]});
+    let io = serde_json::json!({"bounds_ns": [1_000_000], "stats": [{"volume": "data", "replica": "a", "read": read, "errors": 0}]});
+    encode(&mut text, &serve::registry(&store(), serde_json::from_value(io).unwrap())).unwrap();
     text
 }
 
@@ -64,6 +66,8 @@ fn every_metric_of_the_table_is_served_and_no_other() {
     let known: BTreeSet<(String, &str)> = known.map(|info| (format!("{PREFIX}_{}", info.name), info.type_)).collect();
     assert_eq!(served, known);
     for line in [
+        r#"addax_replica_io_seconds_bucket{le="+Inf",volume="data",replica="a",op="read"} 3"#,
+        r#"addax_replica_io_seconds_sum{volume="data",replica="a",op="read"} 0.007"#,
         "addax_volume_robustness{volume=\"data\",robustness=\"degraded\"} 1.0",
         "addax_disk_capacity_bytes{node=\"n1\",disk=\"disk-1\"} 5.0",
         "addax_reconciles_total{kind=\"Volume\",outcome=\"conflict\"} 1",
@@ -88,14 +92,19 @@ fn the_page_about_metrics_is_up_to_date() {
 }
 
 #[test]
-fn alerts_rest_on_metrics_that_exist() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/monitoring/alerts.yaml");
-    let text = std::fs::read_to_string(file).unwrap();
+fn alerts_and_dashboard_rest_on_metrics_that_exist() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/monitoring");
+    let text =
+        ["alerts.yaml", "dashboard.json"].map(|file| std::fs::read_to_string(folder.join(file)).unwrap()).concat();
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("addax_"));
     let exists = |word: &str| {
         METRICS.iter().any(|info| {
-            let end = if info.type_ == "counter" { "_total" } else { "" };
-            word == format!("{PREFIX}_{}{end}", info.name)
+            let ends: &[&str] = match info.type_ {
+                "counter" => &["_total"],
+                "histogram" => &["_bucket", "_sum", "_count"],
+                _ => &[""],
+            };
+            ends.iter().any(|end| word == format!("{PREFIX}_{}{end}", info.name))
         })
     };
     let unknown: Vec<&str> = words.clone().filter(|word| !exists(word)).collect();

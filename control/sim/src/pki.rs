@@ -5,15 +5,15 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsa
 use tonic::transport::{Certificate, Identity, ServerTlsConfig};
 
 /// Certificates of an authority of their own.
-pub fn certificates() -> TlsFiles {
-    let mut params = CertificateParams::new(Vec::new()).unwrap();
+pub fn certificates() -> anyhow::Result<TlsFiles> {
+    let mut params = CertificateParams::new(Vec::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
-    let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
+    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+    let key = KeyPair::generate()?;
+    let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let certificate = params.signed_by(&key, &authority).unwrap();
-    TlsFiles { ca_pem: authority.pem(), cert_pem: certificate.pem(), key_pem: key.serialize_pem() }
+    let certificate = params.signed_by(&key, &authority)?;
+    Ok(TlsFiles { ca_pem: authority.pem(), cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
 }
 
 /// A server that wants clients of the authority.

@@ -1,0 +1,38 @@
+//! Logs and traces of this program.
+//!
+//! Logs go to standard error: quiet for verbs, `info` for programs that run on; `ADDAX_LOG` overrides, and `ADDAX_LOG_FORMAT=json`
+//! makes them JSON. Programs that run on send their spans to an OpenTelemetry collector when the standard variables name one.
+//!
+//! *When things fail.* Spans wait in a bounded queue and are sent from a thread of their own: a collector that is away costs
+//! spans, and no time.
+
+use anyhow::{Context, Result};
+use opentelemetry::trace::TracerProvider;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::SdkTracerProvider;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{EnvFilter, fmt};
+
+/// Starts both, inside a runtime. `service` names a program that runs on. What is returned has to be shut down in the end.
+pub fn start(service: Option<&'static str>) -> Result<Option<SdkTracerProvider>> {
+    // A verb's own error tells what the client met, in one sentence.
+    let default = if service.is_some() { "info" } else { "warn,kube_client=off" };
+    let filter = EnvFilter::try_from_env("ADDAX_LOG").unwrap_or_else(|_| EnvFilter::new(default));
+    let logs = fmt::layer().with_writer(std::io::stderr).with_ansi(false);
+    let logs =
+        if std::env::var("ADDAX_LOG_FORMAT").as_deref() == Ok("json") { logs.json().boxed() } else { logs.boxed() };
+    let has_collector = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"]
+        .iter()
+        .any(|name| std::env::var_os(name).is_some());
+    let provider = service.filter(|_| has_collector).map(provider).transpose()?;
+    let traces = provider.as_ref().map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("addax")));
+    tracing_subscriber::registry().with(logs).with(traces).with(filter).init();
+    Ok(provider)
+}
+
+fn provider(service: &'static str) -> Result<SdkTracerProvider> {
+    let exporter =
+        opentelemetry_otlp::SpanExporter::builder().with_tonic().build().context("OTEL_EXPORTER_OTLP_ENDPOINT")?;
+    let resource = Resource::builder().with_service_name(service).build();
+    Ok(SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource).build())
+}

@@ -1,0 +1,44 @@
+//! `addax orphan ls|delete`.
+
+use std::time::Duration;
+
+use addax_api::Orphan;
+use addax_api::orphan::CONDITION_KEPT;
+use anyhow::{Result, bail};
+use clap::Subcommand;
+use kube::{Client, ResourceExt, api::ListParams};
+use serde_json::json;
+
+use super::{api, api_error, explained, given, patch_spec, wait_until};
+use crate::output::{self, Format};
+
+#[derive(Debug, Subcommand)]
+pub enum OrphanVerb {
+    /// List orphans, and why each is kept.
+    #[command(after_help = "Example: addax orphan ls")]
+    Ls,
+    /// Remove an orphan's data. That cannot be undone.
+    #[command(after_help = "Example: addax orphan delete data-r-0a1b2c3d")]
+    Delete {
+        /// Name of the orphan.
+        name: String,
+    },
+}
+
+pub async fn run(client: &Client, verb: OrphanVerb, format: Format) -> Result<()> {
+    let orphans = api::<Orphan>(client);
+    let kept = |orphan: &Orphan| explained(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_KEPT);
+    if let OrphanVerb::Delete { name } = verb {
+        patch_spec::<Orphan>(client, &name, given(&json!({"deleteData": true}))?).await?;
+        let answer =
+            |orphan: Option<&Orphan>| orphan.is_none_or(|orphan| !orphan.spec.delete_data).then(|| orphan.map(kept));
+        if let Some((_, why)) = wait_until(&orphans, &name, Duration::from_secs(60), "removed yet", answer).await? {
+            bail!("{name} stays: {why}");
+        }
+    }
+    let all = orphans.list(&ListParams::default()).await.map_err(api_error)?.items;
+    output::print(format, &["name", "node", "disk", "size", "kept"], &all, |orphan| {
+        let size = output::bytes(orphan.status.as_ref().map_or(0, |status| status.size));
+        vec![orphan.name_any(), orphan.spec.node_id.clone(), orphan.spec.disk_id.clone(), size, kept(orphan).1]
+    })
+}

@@ -1,0 +1,167 @@
+//! `addax top`: asks every node's manager for its counters again and again, and shows what has happened in between.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use addax_api::Node;
+use addax_proto::engine_v1 as pb;
+use anyhow::{Context, Result};
+use kube::{Client, ResourceExt, api::ListParams};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::{api, api_error};
+use crate::output::{self, Format};
+
+const DEADLINE: Duration = Duration::from_secs(5);
+const HEADER: [&str; 10] =
+    ["name", "engine on", "reads/s", "read/s", "read p99", "writes/s", "written/s", "write p99", "queue", "errors"];
+
+#[derive(Debug, clap::Args)]
+pub struct TopArgs {
+    /// Only these volumes.
+    volumes: Vec<String>,
+    /// Show their replicas instead, as their engines see them.
+    #[arg(long)]
+    replicas: bool,
+    /// Seconds between two pictures.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    interval: u64,
+    /// End after so many pictures; never unless given.
+    #[arg(short = 'n', long)]
+    count: Option<u64>,
+    /// Lines of a table.
+    #[arg(long, default_value_t = 30)]
+    lines: usize,
+}
+
+#[derive(Debug, Serialize)]
+struct Row {
+    name: String,
+    node: String,
+    read: Rate,
+    write: Rate,
+    /// Since the engine began.
+    errors: u64,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Rate {
+    per_second: f64,
+    bytes_per_second: f64,
+    /// Mean number of commands under way.
+    queue_depth: f64,
+    /// Upper end of the bucket; absent without I/O, or beyond the last.
+    p99_ns: Option<u64>,
+}
+
+impl Rate {
+    fn between(old: Option<&pb::OpStats>, new: Option<&pb::OpStats>, bounds: &[u64], seconds: f64) -> Self {
+        let none = pb::OpStats::default();
+        let new = new.unwrap_or(&none);
+        // Counters that have fallen are those of another engine.
+        let old = old.filter(|old| old.bytes <= new.bytes && old.latency_ns <= new.latency_ns).unwrap_or(&none);
+        let counts = || {
+            new.buckets
+                .iter()
+                .zip(old.buckets.iter().chain(std::iter::repeat(&0)))
+                .map(|(new, old)| new.saturating_sub(*old))
+        };
+        let (all, mut below) = (counts().sum::<u64>(), 0);
+        let p99 = counts().zip(bounds).find(|(count, _)| {
+            below += count;
+            all > 0 && below * 100 >= all * 99
+        });
+        Self {
+            per_second: all as f64 / seconds,
+            bytes_per_second: (new.bytes - old.bytes) as f64 / seconds,
+            queue_depth: (new.latency_ns - old.latency_ns) as f64 / 1e9 / seconds,
+            p99_ns: p99.map(|(_, bound)| *bound),
+        }
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let p99 = self.p99_ns.map_or_else(|| "-".to_owned(), |ns| format!("<{:.1?}", Duration::from_nanos(ns)));
+        vec![format!("{:.0}", self.per_second), output::bytes(self.bytes_per_second as i64), p99]
+    }
+}
+
+type Sample = (Instant, pb::GetIoStatsResponse);
+
+async fn sample(node: &Node) -> Result<Sample> {
+    let address = node.status.as_ref().map(|status| &status.metrics_address).filter(|address| !address.is_empty());
+    let url = format!("http://{}", address.context("its manager serves no metrics")?);
+    let mut config = kube::Config::new(url.parse()?);
+    config.default_retry = false;
+    let client = Client::try_from(config)?;
+    let answer = tokio::time::timeout(DEADLINE, client.request(http::Request::get("/io").body(Vec::new())?)).await;
+    Ok((Instant::now(), answer.context(url)?.map_err(api_error)?))
+}
+
+async fn sample_all(client: &Client) -> Result<BTreeMap<String, Result<Sample>>> {
+    let nodes = api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    Ok(nodes.iter().map(ResourceExt::name_any).zip(futures::future::join_all(nodes.iter().map(sample)).await).collect())
+}
+
+fn rows(args: &TopArgs, node: &str, (then, old): &Sample, (now, new): &Sample) -> Vec<Row> {
+    let old: BTreeMap<_, _> = old.stats.iter().map(|stats| ((&stats.volume, &stats.replica), stats)).collect();
+    let rate = |old, counted| Rate::between(old, counted, &new.bounds_ns, (*now - *then).as_secs_f64());
+    let shown = new.stats.iter().filter(|stats| {
+        stats.replica.is_empty() != args.replicas && (args.volumes.is_empty() || args.volumes.contains(&stats.volume))
+    });
+    shown
+        .filter_map(|stats| {
+            let old = old.get(&(&stats.volume, &stats.replica))?;
+            let name = if args.replicas { stats.replica.clone() } else { stats.volume.clone() };
+            let (read, write) =
+                (rate(old.read.as_ref(), stats.read.as_ref()), rate(old.write.as_ref(), stats.write.as_ref()));
+            Some(Row { name, node: node.to_owned(), read, write, errors: stats.errors })
+        })
+        .collect()
+}
+
+pub async fn run(client: &Client, args: &TopArgs, format: Format) -> Result<()> {
+    let mut old = sample_all(client).await?;
+    for _ in 0..args.count.unwrap_or(u64::MAX) {
+        tokio::time::sleep(Duration::from_secs(args.interval)).await;
+        let new = sample_all(client).await?;
+        if format == Format::Table && args.count != Some(1) && std::io::stdout().is_terminal() {
+            print!("\x1b[H\x1b[2J");
+        }
+        let both = new
+            .iter()
+            .filter_map(|(node, new)| Some(rows(args, node, old.get(node)?.as_ref().ok()?, new.as_ref().ok()?)));
+        let mut all: Vec<Row> = both.flatten().collect();
+        let load = |row: &Row| row.read.per_second + row.write.per_second;
+        all.sort_by(|a, b| load(b).total_cmp(&load(a)).then_with(|| a.name.cmp(&b.name)));
+        all.truncate(if format == Format::Table { args.lines } else { usize::MAX });
+        output::print(format, &HEADER, &all, |row| {
+            let rest = vec![format!("{:.1}", row.read.queue_depth + row.write.queue_depth), row.errors.to_string()];
+            [vec![row.name.clone(), row.node.clone()], row.read.cells(), row.write.cells(), rest].concat()
+        })?;
+        for (node, error) in new.iter().filter_map(|(node, sample)| Some((node, sample.as_ref().err()?))) {
+            eprintln!("{node} is left out: {error}");
+        }
+        old = new;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_of_what_came_in_between_also_when_the_engine_is_another_one() {
+        let old = pb::OpStats { bytes: 100, latency_ns: 0, buckets: vec![0, 0, 50] };
+        let new = pb::OpStats { bytes: 300, latency_ns: 4_000_000_000, buckets: vec![90, 9, 51] };
+        let rate = |old, new| Rate::between(Some(old), Some(new), &[10, 20], 2.0);
+        assert_eq!(
+            rate(&old, &new),
+            Rate { per_second: 50.0, bytes_per_second: 100.0, queue_depth: 2.0, p99_ns: Some(20) }
+        );
+        assert_eq!(rate(&new, &old), Rate { per_second: 25.0, bytes_per_second: 50.0, queue_depth: 0.0, p99_ns: None });
+    }
+}

@@ -1,0 +1,123 @@
+//! Writes to Kubernetes' own objects. They are not put into the snapshot, so each can be repeated until its watch has told of it.
+
+use addax_api::kubernetes::{CSI_DRIVER, LABEL_AGENT_OF, budget_name};
+use addax_api::support_bundle::{PART_KEY, part_name};
+use addax_api::{GROUP, LABEL_NODE, VERSION};
+use addax_plan::action::{Kind, ObjectRef};
+use addax_plan::kubernetes::Write;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::storage::v1::VolumeAttachment;
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::{ActError, Actor, Call, FIELD_MANAGER, code};
+use crate::datastore::kubernetes::{Foreign, OUT_OF_SERVICE};
+
+/// Metadata of something of a node that goes with its owner.
+fn metadata(name: &str, node: &str, (kind, owner, uid): (Kind, &str, &str)) -> Value {
+    let owner = json!({"apiVersion": format!("{GROUP}/{VERSION}"), "kind": kind.as_str(), "name": owner, "uid": uid});
+    json!({"name": name, "labels": {LABEL_NODE: node}, "ownerReferences": [owner]})
+}
+
+impl Actor {
+    pub(super) async fn write_kubernetes(&self, write: &Write) -> Result<(), ActError> {
+        self.check_alive()?;
+        let call = |doing, name| Call { doing, kind: Kind::Node, name };
+        match write {
+            Write::Budget { node, uid, holds } => {
+                let (call, name) = (call("write the disruption budget of", node), budget_name(node));
+                let budgets = Foreign::of::<PodDisruptionBudget>(&self.client, Some(&self.namespace));
+                let budget = json!({
+                    "apiVersion": "policy/v1", "kind": budgets.kind, "metadata": metadata(&name, node, (Kind::Node, node, uid)),
+                    "spec": {
+                        "minAvailable": 1, "selector": {"matchLabels": {LABEL_AGENT_OF: node}},
+                        "unhealthyPodEvictionPolicy": "AlwaysAllow",
+                    },
+                });
+                match holds {
+                    true => self.apply(call, &budgets, &name, budget).await?,
+                    false => self.remove(call, &budgets, &name, &DeleteParams::default()).await?,
+                }
+            }
+            Write::Taint { node, holds } => self.taint(call("write the taints of", node), *holds).await?,
+            Write::DeletePod { node, uid, pod, volumes } => {
+                let only = Preconditions { uid: Some(uid.clone()), resource_version: None };
+                let params = DeleteParams::default().grace_period(0).preconditions(only);
+                self.remove(
+                    call("delete a pod of", node),
+                    &Foreign::of::<Pod>(&self.client, Some(&pod.namespace)),
+                    &pod.name,
+                    &params,
+                )
+                .await?;
+                // Kubernetes would wait six minutes for the kubelet to unmount them. It names them so.
+                for volume in volumes {
+                    let digest: String = Sha256::digest(format!("{volume}{CSI_DRIVER}{node}"))
+                        .iter()
+                        .map(|byte| format!("{byte:02x}"))
+                        .collect();
+                    let attachments = Foreign::of::<VolumeAttachment>(&self.client, None);
+                    self.remove(
+                        call("delete an attachment of", node),
+                        &attachments,
+                        &format!("csi-{digest}"),
+                        &DeleteParams::default(),
+                    )
+                    .await?;
+                }
+            }
+        }
+        tracing::info!(?write, "done");
+        Ok(())
+    }
+
+    async fn taint(&self, call: Call<'_>, holds: bool) -> Result<(), ActError> {
+        let (nodes, (key, ours)) = (Foreign::of::<Node>(&self.client, None).api, OUT_OF_SERVICE);
+        let node = self.ask(call, nodes.get(call.name)).await?;
+        let mut taints = node.data["spec"]["taints"].as_array().cloned().unwrap_or_default();
+        taints.retain(|taint| holds || taint["key"] != key || taint["value"] != ours);
+        if holds && taints.iter().all(|taint| taint["key"] != key) {
+            taints.push(json!({"key": key, "value": ours, "effect": "NoExecute"}));
+        }
+        let patch =
+            json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "spec": {"taints": taints}});
+        self.ask(call, nodes.patch(call.name, &PatchParams::apply(FIELD_MANAGER), &Patch::Merge(patch))).await.map(drop)
+    }
+
+    pub(super) async fn collect(&self, bundle: &ObjectRef, node: &str) -> Result<(), ActError> {
+        let call = Call { doing: "write a part of", kind: bundle.kind, name: &bundle.name };
+        let (parts, name) =
+            (Foreign::of::<ConfigMap>(&self.client, Some(&self.namespace)), part_name(&bundle.name, node));
+        // All nodes note their parts in one status: those that lose there come here again.
+        let found = self.ask(call, parts.api.get_metadata_opt(&name)).await?;
+        if found
+            .into_iter()
+            .flat_map(|part| part.metadata.owner_references)
+            .flatten()
+            .any(|owner| owner.uid == bundle.uid)
+        {
+            return Ok(());
+        }
+        let archive = ByteString(self.agents.diagnose(node).await?.archive);
+        let metadata = metadata(&name, node, (bundle.kind, &bundle.name, &bundle.uid));
+        let part =
+            json!({"apiVersion": "v1", "kind": parts.kind, "metadata": metadata, "binaryData": {PART_KEY: archive}});
+        self.apply(call, &parts, &name, part).await
+    }
+
+    async fn apply(&self, call: Call<'_>, kind: &Foreign, name: &str, object: Value) -> Result<(), ActError> {
+        self.ask(call, kind.api.patch(name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(object)))
+            .await
+            .map(drop)
+    }
+
+    async fn remove(&self, call: Call<'_>, kind: &Foreign, name: &str, params: &DeleteParams) -> Result<(), ActError> {
+        self.ask(call, kind.api.delete(name, params))
+            .await
+            .map(drop)
+            .or_else(|error| if code(&error) == Some(404) { Ok(()) } else { Err(error) })
+    }
+}

@@ -1,0 +1,223 @@
+//! Watches of Kubernetes' own objects, of which only what plans need is kept.
+//!
+//! Node, pods and budget are watched for each node that this manager owns, by name: the pods of the cluster are never listed.
+//! An API without such a kind, as the embedded one is, is asked once. No plan waits for these watches.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::Arc;
+
+use addax_api::NAMESPACE;
+use addax_api::kubernetes::{CSI_DRIVER, SETTINGS_CONFIG_MAP, budget_name};
+use addax_plan::action::{Key, Kind};
+use addax_plan::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod};
+use addax_plan::observed::{Observed, Tabled};
+use addax_plan::related;
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::api::{ApiResource, DynamicObject};
+use kube::runtime::WatchStreamExt;
+use kube::runtime::watcher::{self, Event, watcher};
+use kube::{Api, Client, ResourceExt};
+use serde_json::Value;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Datastore, watch};
+
+/// The taint by which Kubernetes gives a node's pods and volumes up, and the value that says that a manager has put it there.
+pub(crate) const OUT_OF_SERVICE: (&str, &str) = ("node.kubernetes.io/out-of-service", "addax");
+
+/// A kind of Kubernetes, untyped: few of its fields matter, and a newer API server may have any.
+#[derive(Clone)]
+pub(crate) struct Foreign {
+    pub(crate) kind: &'static str,
+    pub(crate) api: Api<DynamicObject>,
+}
+
+impl Foreign {
+    /// Its objects in one namespace, or all.
+    pub(crate) fn of<K: k8s_openapi::Resource + kube::Resource<DynamicType = ()>>(
+        client: &Client,
+        namespace: Option<&str>,
+    ) -> Self {
+        let resource = ApiResource::erase::<K>(&());
+        let api = match namespace {
+            Some(namespace) => Api::namespaced_with(client.clone(), namespace, &resource),
+            None => Api::all_with(client.clone(), &resource),
+        };
+        Self { kind: K::KIND, api }
+    }
+
+    /// Keeps what `extract` makes of the selected objects, by uid, and tells all of that after the first list and after each
+    /// change. Ends only when the API has no such kind.
+    pub(crate) async fn follow<T: PartialEq>(
+        self,
+        store: &Datastore,
+        fields: String,
+        extract: fn(&DynamicObject) -> Option<T>,
+        tell: impl Fn(&BTreeMap<String, T>),
+    ) {
+        let (mut known, config) = (BTreeMap::new(), watcher::Config::default().fields(&fields));
+        loop {
+            let mut events = pin!(watcher(self.api.clone(), config.clone()).default_backoff());
+            while let Some(event) = watch::next(store, &mut events).await {
+                let (object, is_there, is_listing) = match event {
+                    Ok(Event::InitApply(object)) => (object, true, true),
+                    Ok(Event::Apply(object)) => (object, true, false),
+                    Ok(Event::Delete(object)) => (object, false, false),
+                    Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 404 => return,
+                    other => {
+                        match other {
+                            Ok(Event::Init) => known.clear(),
+                            Ok(_) => tell(&known),
+                            Err(error) => watch::report(store, self.kind, &error),
+                        }
+                        continue;
+                    }
+                };
+                let (uid, new) = (object.uid().unwrap_or_default(), extract(&object).filter(|_| is_there));
+                let differs = known.remove(&uid) != new;
+                known.extend(new.map(|new| (uid, new)));
+                if differs && !is_listing {
+                    tell(&known);
+                }
+            }
+        }
+    }
+}
+
+/// The field selector of one object.
+pub(crate) fn named(name: &str) -> String {
+    format!("metadata.name={name}")
+}
+
+impl Datastore {
+    fn change_kubernetes(&self, change: impl FnOnce(&mut Observed) -> Vec<Key>) {
+        let keys = change(&mut self.lock().observed);
+        self.wake(keys);
+    }
+
+    fn change_node_view(&self, node: &str, change: impl FnOnce(&mut NodeView)) {
+        self.change_kubernetes(|observed| {
+            observed.kubernetes.nodes.get_mut(node).map(change);
+            related::of_kubernetes_node(observed, node)
+        });
+    }
+}
+
+/// Runs all of these watches until it is dropped.
+pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
+    let entries =
+        |object: &DynamicObject| serde_json::from_value::<BTreeMap<String, String>>(object.data["data"].clone()).ok();
+    let settings = Foreign::of::<core::ConfigMap>(&client, Some(NAMESPACE)).follow(
+        &store,
+        named(SETTINGS_CONFIG_MAP),
+        entries,
+        |all| {
+            store.change_kubernetes(|observed| {
+                observed.kubernetes.settings = Some(all.values().flat_map(BTreeMap::clone).collect());
+                related::all_of(observed, Kind::Setting)
+            });
+        },
+    );
+    let volumes =
+        Foreign::of::<core::PersistentVolume>(&client, None).follow(&store, String::new(), persistent_volume, |all| {
+            let new: BTreeMap<String, PersistentVolume> = all.values().cloned().collect();
+            store.change_kubernetes(|observed| {
+                let old = observed.kubernetes.volumes.take();
+                let changed = observed
+                    .volumes
+                    .names()
+                    .filter(|name| old.as_ref().is_none_or(|old| old.get(*name) != new.get(*name)));
+                let keys = changed
+                    .map(|name| Key::new(Kind::Volume, name))
+                    .chain(related::all_of(observed, Kind::Node))
+                    .collect();
+                observed.kubernetes.volumes = Some(new);
+                keys
+            });
+        });
+    tokio::join!(settings, volumes, follow_owned(&store, &client));
+}
+
+async fn follow_owned(store: &Arc<Datastore>, client: &Client) {
+    let mut followed = BTreeMap::new();
+    loop {
+        let owned: BTreeSet<String> = store.read(|observed| {
+            observed
+                .nodes
+                .iter()
+                .filter(|node| node.owner() == observed.this_node.name)
+                .map(ResourceExt::name_any)
+                .collect()
+        });
+        followed.retain(|node, _| owned.contains(node));
+        store.lock().observed.kubernetes.nodes.retain(|node, _| owned.contains(node));
+        for node in owned {
+            store.lock().observed.kubernetes.nodes.entry(node.clone()).or_default();
+            followed.entry(node.clone()).or_insert_with(|| {
+                AbortOnDropHandle::new(tokio::spawn(follow_node(store.clone(), client.clone(), node)))
+            });
+        }
+        store.nodes_changed.notified().await;
+    }
+}
+
+async fn follow_node(store: Arc<Datastore>, client: Client, name: String) {
+    let itself = Foreign::of::<core::Node>(&client, None).follow(&store, named(&name), node, |all| {
+        store.change_node_view(&name, |view| view.node = Some(all.values().next().cloned()));
+    });
+    let pods = Foreign::of::<core::Pod>(&client, None).follow(&store, format!("spec.nodeName={name}"), pod, |all| {
+        store.change_node_view(&name, |view| view.pods = Some(all.clone()));
+    });
+    let budget = Foreign::of::<PodDisruptionBudget>(&client, Some(NAMESPACE)).follow(
+        &store,
+        named(&budget_name(&name)),
+        |_| Some(()),
+        |all| {
+            store.change_node_view(&name, |view| view.has_budget = Some(!all.is_empty()));
+        },
+    );
+    tokio::join!(itself, pods, budget);
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn node(object: &DynamicObject) -> Option<KubeNode> {
+    let (spec, (key, ours)) = (&object.data["spec"], OUT_OF_SERVICE);
+    Some(KubeNode {
+        ready: items(&object.data["status"]["conditions"])
+            .any(|found| found["type"] == "Ready" && found["status"] == "True"),
+        cordoned: spec["unschedulable"] == true,
+        zone: object.labels().get("topology.kubernetes.io/zone").cloned().unwrap_or_default(),
+        out_of_service: items(&spec["taints"]).find(|taint| taint["key"] == key).map(|taint| taint["value"] == ours),
+    })
+}
+
+fn pod(object: &DynamicObject) -> Option<Pod> {
+    let (namespace, name) = (object.namespace()?, object.name_any());
+    let claim = |volume: &Value| match volume.get("ephemeral") {
+        Some(_) => Some(format!("{namespace}/{name}-{}", volume["name"].as_str()?)),
+        None => Some(format!("{namespace}/{}", volume["persistentVolumeClaim"]["claimName"].as_str()?)),
+    };
+    let claims: Vec<String> = items(&object.data["spec"]["volumes"]).filter_map(claim).collect();
+    let controller = object.owner_references().iter().find(|owner| owner.controller == Some(true));
+    let controller = controller.map(|owner| owner.kind.clone()).unwrap_or_default();
+    // One that was deleted by force may linger for its finalizers.
+    let is_over = matches!(object.data["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
+        || object.metadata.deletion_grace_period_seconds == Some(0);
+    (!claims.is_empty() && !is_over).then_some(Pod { namespace, name, controller, claims })
+}
+
+fn persistent_volume(object: &DynamicObject) -> Option<(String, PersistentVolume)> {
+    let spec = Some(&object.data["spec"]).filter(|spec| spec["csi"]["driver"] == CSI_DRIVER)?;
+    // A claim of the same name that is made later is another one.
+    let claim = spec["claimRef"]["namespace"]
+        .as_str()
+        .zip(spec["claimRef"]["name"].as_str())
+        .filter(|_| object.data["status"]["phase"] != "Released");
+    let claim = claim.map(|(namespace, name)| format!("{namespace}/{name}")).unwrap_or_default();
+    Some((spec["csi"]["volumeHandle"].as_str()?.to_owned(), PersistentVolume { name: object.name_any(), claim }))
+}

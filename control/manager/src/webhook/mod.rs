@@ -1,0 +1,183 @@
+//! Webhooks for a real API server: admission (`/mutate`, `/validate`) and conversion (`/convert`), served by every manager.
+//!
+//! *Invariants.* They need neither the snapshot nor the lease, and the manager does not need them. Whoever installs Addax makes
+//! their configurations (`deploy/webhooks.yaml`); managers only put the authority in, so a configuration that is deleted stays
+//! deleted. The embedded API server gets the same decisions as [`hooks`].
+//!
+//! *When things fail.* An object that a decision needs and that cannot be read counts as absent, which refuses nothing. An API
+//! server that reaches no webhook admits all that the schemas allow.
+
+mod certificate;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_api::conversion::convert;
+use addax_api::{GROUP, NAMESPACE, VERSION};
+use addax_apiserver::hooks::{Hooks, Review};
+use addax_plan::admission::Request;
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use axum::routing::post;
+use axum::{Json, Router};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
+use k8s_openapi::ByteString;
+use kube::Client;
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use crate::datastore::Datastore;
+
+/// Of a handshake, and of reading an object.
+const DEADLINE: Duration = Duration::from_secs(2);
+/// After this a connection takes no more requests.
+const CONNECTION_LIFE: Duration = Duration::from_secs(30);
+const CONNECTIONS_MAX: usize = 64;
+/// Bytes of a review: two objects, or a list to convert.
+const BODY_MAX: usize = 3 << 20;
+/// Reviews in memory at once. Callers are not authenticated, so this bounds what anybody can make a manager hold.
+const REVIEWS_MAX: usize = 4;
+
+/// Where webhooks are served.
+#[derive(Clone, Debug)]
+pub struct WebhookConfig {
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// Names and IP addresses by which the API server calls, beside that of the Service.
+    pub names: Vec<String>,
+}
+
+/// Admission and conversion for the embedded API server.
+pub fn hooks() -> Hooks {
+    fn decide<T>(review: Review<'_>, decision: impl FnOnce(Request<'_>, &Value) -> Option<T>) -> Option<T> {
+        let Review { api, old, new, field_manager } = review;
+        [old, new].iter().find(|object| object["apiVersion"] == format!("{GROUP}/{VERSION}"))?;
+        let request = Request { old, new, field_manager };
+        let other = request
+            .needs()
+            .and_then(|(plural, name)| api.get(api.registry.get(GROUP, VERSION, plural)?, NAMESPACE, name).ok());
+        decision(request, &other.unwrap_or_default())
+    }
+    Hooks {
+        mutate: |review| decide(review, |request, other| request.mutate(other)),
+        refuse: |review| decide(review, |request, other| request.refusal(other)),
+        convert,
+    }
+}
+
+/// Serves, and keeps the certificate, until it is dropped.
+pub(crate) async fn run(store: Arc<Datastore>, client: Client, config: WebhookConfig) {
+    let tls = watch::Sender::new(None);
+    let router = Router::new()
+        .route("/mutate", post(mutate))
+        .route("/validate", post(validate))
+        .route("/convert", post(convert_all));
+    let router = router
+        .layer(DefaultBodyLimit::max(BODY_MAX))
+        .layer(from_fn_with_state(Arc::new(Semaphore::new(REVIEWS_MAX)), in_turn))
+        .with_state(client.clone());
+    let serve = async {
+        loop {
+            let Err(error) = listen(config.listen, &router, &tls).await;
+            tracing::warn!(address = %config.listen, %error, "webhooks are not served; tried again");
+            tokio::time::sleep(DEADLINE).await;
+        }
+    };
+    tokio::join!(serve, certificate::keep(&store, &client, &config.names, &tls));
+}
+
+async fn listen(
+    address: SocketAddr,
+    router: &Router,
+    tls: &watch::Sender<Option<TlsAcceptor>>,
+) -> std::io::Result<std::convert::Infallible> {
+    let listener = TcpListener::bind(address).await?;
+    let mut connections = JoinSet::new();
+    loop {
+        let (stream, _) = listener.accept().await?;
+        while connections.try_join_next().is_some() {}
+        if let Some(tls) = tls.borrow().clone().filter(|_| connections.len() < CONNECTIONS_MAX) {
+            connections.spawn(connection(stream, tls, router.clone()));
+        }
+    }
+}
+
+/// What goes wrong on a connection is the caller's to notice.
+async fn connection(stream: TcpStream, tls: TlsAcceptor, router: Router) {
+    let _ = stream.set_nodelay(true);
+    let Ok(Ok(stream)) = timeout(DEADLINE, tls.accept(stream)).await else { return };
+    let builder = auto::Builder::new(TokioExecutor::new());
+    let mut served = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)));
+    if timeout(CONNECTION_LIFE, served.as_mut()).await.is_err() {
+        served.as_mut().graceful_shutdown();
+        let _ = timeout(2 * DEADLINE, served).await;
+    }
+}
+
+async fn in_turn(
+    State(turns): State<Arc<Semaphore>>,
+    request: axum::extract::Request,
+    next: Next,
+) -> Result<Response, StatusCode> {
+    let answer = async {
+        let _turn = turns.acquire().await;
+        next.run(request).await
+    };
+    timeout(2 * DEADLINE, answer).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+}
+
+/// The request of an AdmissionReview, with the object that it needs.
+async fn unpack<'a>(client: &Client, review: &'a Value) -> (Request<'a>, Value) {
+    let asked = &review["request"];
+    let field_manager = asked["options"]["fieldManager"].as_str().unwrap_or_default();
+    let request = Request { old: &asked["oldObject"], new: &asked["object"], field_manager };
+    let read = async {
+        // Anybody may have sent the name, and it becomes part of a path.
+        let (plural, name) = request.needs().filter(|(_, name)| addax_api::name::validate_node_name(name).is_ok())?;
+        let get = axum::http::Request::get(format!("/apis/{GROUP}/{VERSION}/namespaces/{NAMESPACE}/{plural}/{name}"));
+        timeout(DEADLINE, client.request::<Value>(get.body(Vec::new()).ok()?)).await.ok()?.ok()
+    };
+    (request, read.await.unwrap_or_default())
+}
+
+fn respond(review: &Value, mut response: Value) -> Json<Value> {
+    response["uid"] = review["request"]["uid"].clone();
+    Json(json!({"apiVersion": review["apiVersion"], "kind": review["kind"], "response": response}))
+}
+
+async fn mutate(State(client): State<Client>, Json(review): Json<Value>) -> Json<Value> {
+    let (request, other) = unpack(&client, &review).await;
+    let mut completed = request.new.clone();
+    if let Some(patch) = request.mutate(&other) {
+        json_patch::merge(&mut completed, &patch);
+    }
+    let patch = ByteString(json!(json_patch::diff(request.new, &completed)).to_string().into_bytes());
+    respond(&review, json!({"allowed": true, "patchType": "JSONPatch", "patch": patch}))
+}
+
+async fn validate(State(client): State<Client>, Json(review): Json<Value>) -> Json<Value> {
+    let (request, other) = unpack(&client, &review).await;
+    let status = request.refusal(&other).map(|why| json!({"code": 400, "reason": "BadRequest", "message": why}));
+    respond(&review, json!({"allowed": status.is_none(), "status": status}))
+}
+
+async fn convert_all(Json(review): Json<Value>) -> Json<Value> {
+    let version = review["request"]["desiredAPIVersion"].as_str().unwrap_or_default();
+    let objects = review["request"]["objects"].as_array().into_iter().flatten();
+    let response = match objects.map(|object| convert(object, version)).collect::<Option<Vec<Value>>>() {
+        Some(converted) => json!({"convertedObjects": converted, "result": {"status": "Success"}}),
+        None => {
+            json!({"result": {"status": "Failed", "message": format!("these objects have no version '{version}'")}})
+        }
+    };
+    respond(&review, response)
+}

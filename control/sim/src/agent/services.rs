@@ -1,0 +1,172 @@
+//! The gRPC side: every call is noted, may be refused, and goes to the model's method of the same name.
+
+use std::collections::BTreeMap;
+
+use addax_manager::TlsFiles;
+use addax_proto::engine_v1 as pb;
+use pb::event::Object;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Code, Request, Response, Status};
+
+use super::{Agent, Answer, Machine};
+
+pub(super) fn serve(agent: Agent, listener: TcpListener, tls: &TlsFiles) -> anyhow::Result<()> {
+    let server = tonic::transport::Server::builder()
+        .tls_config(crate::pki::server(tls))?
+        .add_service(pb::disks_server::DisksServer::new(agent.clone()))
+        .add_service(pb::replicas_server::ReplicasServer::new(agent.clone()))
+        .add_service(pb::engines_server::EnginesServer::new(agent.clone()))
+        .add_service(pb::data_planes_server::DataPlanesServer::new(agent.clone()))
+        .add_service(pb::events_server::EventsServer::new(agent));
+    tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))));
+    Ok(())
+}
+
+impl Agent {
+    /// As with a real agent, what was begun is done, also when the caller goes.
+    async fn call<T: Send + 'static>(
+        &self,
+        method: &'static str,
+        work: impl Future<Output = Answer<T>> + Send + 'static,
+    ) -> Answer<Response<T>> {
+        let refused = self.change(|machine| {
+            machine.calls.push(method);
+            machine.refused.get(method).copied().or(machine.silent.then_some(Code::Unavailable))
+        });
+        if let Some(code) = refused {
+            return Err(Status::new(code, format!("{method} is refused")));
+        }
+        let turn = self.turn.clone().acquire_owned().await;
+        let done = tokio::spawn(async move { (work.await, turn) }).await;
+        done.map_err(|error| Status::internal(error.to_string()))?.0.map(Response::new)
+    }
+}
+
+macro_rules! service {
+    ($service:path { $($method:ident($request:ident) -> $answer:ident;)* }
+        not modelled { $($other:ident($other_request:ident) -> $other_answer:ident;)* }) => {
+        #[tonic::async_trait]
+        impl $service for Agent {
+            $(async fn $method(&self, request: Request<pb::$request>) -> Answer<Response<pb::$answer>> {
+                self.call(stringify!($method), self.clone().$method(request.into_inner())).await
+            })*
+            $(async fn $other(&self, _: Request<pb::$other_request>) -> Answer<Response<pb::$other_answer>> {
+                Err(Status::unimplemented("no controller asks for it"))
+            })*
+        }
+    };
+}
+
+service! {
+    pb::disks_server::Disks {
+        put_disk(PutDiskRequest) -> Disk;
+        remove_disk(RemoveDiskRequest) -> RemoveDiskResponse;
+    } not modelled {
+        list_disks(ListDisksRequest) -> ListDisksResponse;
+    }
+}
+
+service! {
+    pb::replicas_server::Replicas {
+        start_replica(StartReplicaRequest) -> Replica;
+        stop_replica(StopReplicaRequest) -> StopReplicaResponse;
+        delete_replica(DeleteReplicaRequest) -> DeleteReplicaResponse;
+        delete_replica_snapshot(DeleteReplicaSnapshotRequest) -> DeleteReplicaSnapshotResponse;
+        copy_snapshot(CopySnapshotRequest) -> CopySnapshotResponse;
+    } not modelled {
+        list_replicas(ListReplicasRequest) -> ListReplicasResponse;
+        promote_replica(PromoteReplicaRequest) -> Replica;
+        snapshot_replica(SnapshotReplicaRequest) -> ReplicaSnapshot;
+        prepare_head(PrepareHeadRequest) -> PrepareHeadResponse;
+        discard_head(DiscardHeadRequest) -> DiscardHeadResponse;
+        list_replica_snapshots(ListReplicaSnapshotsRequest) -> ListReplicaSnapshotsResponse;
+        send_snapshot(SendSnapshotRequest) -> SendSnapshotResponse;
+    }
+}
+
+service! {
+    pb::engines_server::Engines {
+        start_engine(StartEngineRequest) -> Engine;
+        stop_engine(StopEngineRequest) -> Engine;
+        add_replica(AddReplicaRequest) -> Engine;
+        remove_replica(RemoveReplicaRequest) -> Engine;
+        set_allowed_hosts(SetAllowedHostsRequest) -> Engine;
+        create_snapshot(CreateSnapshotRequest) -> Snapshot;
+        revert_snapshot(RevertSnapshotRequest) -> RevertedVolume;
+        expand_volume(ExpandVolumeRequest) -> ExpandedVolume;
+        verify_volume(VerifyVolumeRequest) -> Engine;
+        recover_volume(RecoverVolumeRequest) -> RecoverVolumeResponse;
+        set_rebuild_limit(SetRebuildLimitRequest) -> SetRebuildLimitResponse;
+        trim_volume(TrimVolumeRequest) -> Engine;
+    } not modelled {
+        get_engine(GetEngineRequest) -> Engine;
+        list_engines(ListEnginesRequest) -> ListEnginesResponse;
+        delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse;
+    }
+}
+
+service! {
+    pb::data_planes_server::DataPlanes {
+        put_image(PutImageRequest) -> ImageResponse;
+        remove_image(ImageRequest) -> ImageResponse;
+        use_image(ImageRequest) -> ImageResponse;
+        diagnose(DiagnoseRequest) -> DiagnoseResponse;
+    } not modelled {
+        get_io_stats(GetIoStatsRequest) -> GetIoStatsResponse;
+    }
+}
+
+/// What differs between two tables, which makes `told` equal to `now`.
+fn news<T: Clone + PartialEq>(
+    told: &mut BTreeMap<String, T>,
+    now: &BTreeMap<String, T>,
+    is: fn(T) -> Object,
+    gone: fn(String) -> Object,
+) -> Vec<Object> {
+    let mut news: Vec<Object> =
+        told.extract_if(.., |name, _| !now.contains_key(name)).map(|(name, _)| gone(name)).collect();
+    for (name, object) in now {
+        if told.get(name) != Some(object) {
+            told.insert(name.clone(), object.clone());
+            news.push(is(object.clone()));
+        }
+    }
+    news
+}
+
+async fn feed(agent: Agent, watcher: mpsc::Sender<Answer<pb::Event>>) -> Option<()> {
+    let (mut changed, mut told, mut synced) =
+        (agent.fleet.changed.subscribe(), Machine::default(), Some(Object::Synced(true)));
+    loop {
+        let objects = agent.fleet.look(&agent.node, |now| {
+            let info = (std::mem::replace(&mut told.info, now.info.clone()) != now.info)
+                .then(|| Object::Info(now.info.clone()));
+            let disks = news(&mut told.disks, &now.disks, Object::Disk, Object::DiskGone);
+            let replicas = news(&mut told.replicas, &now.replicas, Object::Replica, Object::ReplicaGone);
+            let engines = news(&mut told.engines, &now.engines, Object::Engine, Object::EngineGone);
+            (!now.silent).then(|| info.into_iter().chain(disks).chain(replicas).chain(engines))
+        })?;
+        for object in objects.chain(synced.take()) {
+            watcher.send(Ok(pb::Event { object: Some(object) })).await.ok()?;
+        }
+        changed.changed().await.ok()?;
+    }
+}
+
+#[tonic::async_trait]
+impl pb::events_server::Events for Agent {
+    type WatchStream = ReceiverStream<Answer<pb::Event>>;
+
+    async fn watch(&self, _: Request<pb::WatchRequest>) -> Answer<Response<Self::WatchStream>> {
+        let (watcher, events) = mpsc::channel(64);
+        tokio::spawn(feed(self.clone(), watcher));
+        Ok(Response::new(ReceiverStream::new(events)))
+    }
+
+    async fn get_info(&self, _: Request<pb::GetInfoRequest>) -> Answer<Response<pb::Info>> {
+        Ok(Response::new(self.fleet.look(&self.node, |machine| machine.info.clone())))
+    }
+}

@@ -1,0 +1,112 @@
+//! The way from managers to an API server, whichever that is: it notes what they write, and fails as it is told.
+
+use std::sync::{Arc, Mutex};
+
+use axum::body::Body;
+use axum::http::{Method, Request, Response};
+use futures::StreamExt;
+use kube::Client;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use tower::BoxError;
+
+use crate::lock;
+
+/// What goes wrong.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Weather {
+    /// Nothing.
+    #[default]
+    Fine,
+    /// Nothing gets through.
+    Away,
+    /// About half of all writes get this status, and are not done.
+    Refused(u16),
+    /// About half of all writes are done, and their answers lost.
+    LostAnswers,
+    /// Watches end after three pieces.
+    CutWatches,
+}
+
+/// See the module; clones are the same link.
+#[derive(Clone, Debug, Default)]
+pub struct Link(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    weather: Weather,
+    /// Ends the watches that are open.
+    cut: CancellationToken,
+    requests: u64,
+    faults: u64,
+    writes: Vec<String>,
+}
+
+impl Link {
+    /// From now on.
+    pub fn set(&self, weather: Weather) {
+        let mut state = lock(&self.0);
+        state.weather = weather;
+        if matches!(weather, Weather::Away | Weather::CutWatches) {
+            std::mem::take(&mut state.cut).cancel();
+        }
+    }
+
+    /// Every write that was tried since the last call, but those of leases.
+    pub fn take_writes(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.0).writes)
+    }
+
+    /// How many requests have met a fault since the last call.
+    pub fn take_faults(&self) -> u64 {
+        std::mem::take(&mut lock(&self.0).faults)
+    }
+
+    /// A client that goes this way.
+    pub fn before(&self, server: Client) -> Client {
+        let link = self.clone();
+        Client::new(tower::service_fn(move |request| link.clone().send(server.clone(), request)), addax_api::NAMESPACE)
+    }
+
+    fn judge<B>(&self, request: &Request<B>) -> (Weather, CancellationToken) {
+        let (mut state, writes) = (lock(&self.0), request.method() != Method::GET);
+        if writes && !request.uri().path().contains("/leases") {
+            state.writes.push(format!("{} {}", request.method(), request.uri().path()));
+        }
+        state.requests += 1;
+        let watches = request.uri().query().is_some_and(|query| query.contains("watch=true"));
+        let is_met = match state.weather {
+            Weather::Fine => false,
+            Weather::Away => true,
+            Weather::Refused(_) | Weather::LostAnswers => {
+                writes && addax_plan::hash::hash(&[&state.requests.to_string()]) & 1 == 0
+            }
+            Weather::CutWatches => watches,
+        };
+        state.faults += u64::from(is_met);
+        (
+            if is_met { state.weather } else { Weather::Fine },
+            if watches { state.cut.clone() } else { CancellationToken::new() },
+        )
+    }
+
+    async fn send(self, server: Client, request: Request<kube::client::Body>) -> Result<Response<Body>, BoxError> {
+        let (weather, cut) = self.judge(&request);
+        let pieces = match weather {
+            Weather::Away => return Err("the API server is away".into()),
+            Weather::Refused(code) => {
+                let status = json!({"kind": "Status", "status": "Failure", "message": "a storm", "reason": "Storm", "code": code});
+                return Ok(Response::builder().status(code).body(status.to_string().into())?);
+            }
+            Weather::LostAnswers => {
+                return Err(format!("the answer {} was lost", server.send(request).await?.status()).into());
+            }
+            Weather::CutWatches => 3,
+            Weather::Fine => usize::MAX,
+        };
+        let answer = server.send(request).await?;
+        Ok(answer.map(|body| {
+            Body::from_stream(Body::new(body).into_data_stream().take(pieces).take_until(cut.cancelled_owned()))
+        }))
+    }
+}

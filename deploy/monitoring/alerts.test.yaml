@@ -1,0 +1,27 @@
+# promtool test rules alerts.test.yaml
+rule_files: [alerts.yaml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'addax_volume_copies_in_sync{volume="v"}', values: 2x40 }
+      - { series: 'addax_volume_copies_wanted{volume="v"}', values: 3x40 }
+    alert_rule_test:
+      - { eval_time: 20m, alertname: AddaxVolumeDegraded }
+      - eval_time: 35m
+        alertname: AddaxVolumeDegraded
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: v }
+            exp_annotations: { summary: Volume v has had too few copies for half an hour }
+  # The disks of a node that is down are no news.
+  - interval: 1m
+    input_series:
+      - { series: 'addax_node_ready{node="up"}', values: 1x10 }
+      - { series: 'addax_node_ready{node="down"}', values: 0+0x10 }
+      - { series: 'addax_disk_ready{node="up",disk="d"}', values: 0+0x10 }
+      - { series: 'addax_disk_ready{node="down",disk="d"}', values: 0+0x10 }
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: AddaxDiskNotReady
+        exp_alerts:
+          - exp_labels: { severity: warning, node: up, disk: d }
+            exp_annotations: { summary: Disk d of node up cannot be used }

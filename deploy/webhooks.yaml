@@ -1,0 +1,56 @@
+# The managers' webhooks (`addax manager --webhook IP:9443`). Managers put `caBundle` in and keep it up to date.
+# They are a convenience: when none answers, or these objects are deleted, all that the schemas allow is admitted.
+apiVersion: v1
+kind: Service
+metadata: { name: addax-webhook, namespace: addax-system }
+spec:
+  selector: { app.kubernetes.io/name: addax-manager }
+  ports: [{ name: https, port: 443, targetPort: 9443 }]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata: { name: addax-webhook }
+webhooks:
+  - name: mutate.addax.io
+    clientConfig:
+      service: { name: addax-webhook, namespace: addax-system, path: /mutate }
+    rules:
+      - apiGroups: [addax.io]
+        apiVersions: [v1alpha1]
+        operations: [CREATE]
+        resources: [nodes, snapshots, volumeattachments, volumes]
+    matchConditions:
+      - name: not-by-a-manager
+        expression: "!has(request.options.fieldManager) || request.options.fieldManager != 'addax-manager'"
+    failurePolicy: Ignore
+    timeoutSeconds: 3
+    sideEffects: None
+    admissionReviewVersions: [v1]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: { name: addax-webhook }
+webhooks:
+  - name: validate.addax.io
+    clientConfig:
+      service: { name: addax-webhook, namespace: addax-system, path: /validate }
+    rules:
+      - apiGroups: [addax.io]
+        apiVersions: [v1alpha1]
+        operations: [CREATE]
+        resources: ["*"]
+      - apiGroups: [addax.io]
+        apiVersions: [v1alpha1]
+        operations: [UPDATE]
+        resources: [nodes, recurringjobs, volumeattachments, volumes]
+      - apiGroups: [addax.io]
+        apiVersions: [v1alpha1]
+        operations: [DELETE]
+        resources: [engineimages, nodes, replicas]
+    matchConditions:
+      - name: not-by-a-manager
+        expression: "!has(request.options.fieldManager) || request.options.fieldManager != 'addax-manager'"
+    failurePolicy: Ignore
+    timeoutSeconds: 3
+    sideEffects: None
+    admissionReviewVersions: [v1]
