@@ -18,6 +18,7 @@ python3 -m pip --version >/dev/null 2>&1 || missing="$missing python3-pip"
 need xz xz-utils
 need ip iproute2
 need nsenter util-linux
+need faketime faketime
 # The guest's shell must not need libraries, so another build of the same program will not do.
 dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing busybox-static"
@@ -33,4 +34,11 @@ fi
 if [ -n "$missing" ]; then
 	# shellcheck disable=SC2086  # a list of words
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
+fi
+# Unpacked, not installed: the package of older releases would start a server.
+if ! command -v promtool >/dev/null; then
+	folder=$(mktemp -d)
+	(cd "$folder" && { apt-get download -qq promtool || apt-get download -qq prometheus; } 2>/dev/null && dpkg-deb -x ./*.deb .)
+	install "$folder/usr/bin/promtool" /usr/local/bin
+	rm -r "$folder"
 fi

@@ -16,6 +16,7 @@ pub mod lvol_plane;
 pub mod netns;
 pub mod node_loss;
 pub mod nvme_tcp;
+pub mod objects;
 pub mod pauses;
 pub mod programs;
 pub mod python;

@@ -45,6 +45,27 @@ impl Target {
         Ok(Load { child: Some(child) })
     }
 
+    /// Starts a light load of reads and writes that runs until it is [ended](Load::end), and waits until it writes.
+    ///
+    /// # Errors
+    /// When it ends before that.
+    pub fn keep_busy(&self, log: &Path) -> Result<Load> {
+        let mut load = self.verify(
+            log,
+            &[
+                "--phase", "write", "--rw", "randrw", "--bs", "4k", "--qd", "2", "--range", "8M", "--time", "1h",
+                "--rate", "200",
+            ],
+        )?;
+        let length = || std::fs::metadata(log).map_or(0, |data| data.len());
+        let before = length();
+        while length() <= before + 4096 {
+            ensure!(load.is_running(), "{:#?}", load.finish());
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(load)
+    }
+
     /// Reads everything that the log knows of and judges it. While nobody serves the volume it is tried again.
     ///
     /// # Errors
@@ -94,6 +115,17 @@ impl Load {
         ensure!(self.is_running(), "the load has ended");
         let id = self.child.as_ref().context("the load has ended")?.id();
         kill(Pid::from_raw(i32::try_from(id)?), signal).context("signal the load")
+    }
+
+    /// Ends it; what it reports of its I/O.
+    ///
+    /// # Errors
+    /// When it has ended before, or has met an error or a mismatch.
+    pub fn end(mut self) -> Result<Value> {
+        let was_running = self.signal(Signal::SIGTERM).is_ok();
+        let mut done = self.finish()?;
+        ensure!(was_running && done.code == Some(0) && done.report["write"]["errors"] == 0, "{done:#?}");
+        Ok(done.report["write"].take())
     }
 
     /// Waits for its end.

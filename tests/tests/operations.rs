@@ -1,4 +1,4 @@
-//! What operators look at, on a cluster of real processes: settings, events, metrics and support bundles.
+//! What operators look at, on a cluster of real processes: settings, events, metrics, traces, orphans and support bundles.
 #![allow(clippy::unwrap_used)]
 
 use std::io::{Read, Write};
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use e2e::cluster::LocalCluster;
 use e2e::kubectl::Kubectl;
+use e2e::objects::{Objects, wait};
 use serde_json::{Value, json};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -107,4 +108,77 @@ fn a_support_bundle_holds_what_answers_and_no_secret() {
     cluster.kill_all(|_| {}).unwrap();
     let (missing, text) = bundle(&cluster, "down.tar.gz");
     assert!(missing.contains(&"objects".to_owned()) && text.contains("the agent is up"), "{missing:?}");
+}
+
+fn promtool(args: &[&str]) {
+    let output = std::process::Command::new("promtool").current_dir("../deploy/monitoring").args(args).output();
+    let output = output.expect("promtool is not installed; run tests/setup.sh");
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn promtool_accepts_the_alerts_and_the_queries_of_the_dashboard() {
+    promtool(&["test", "rules", "alerts.test.yaml"]);
+    let dashboard = include_str!("../../deploy/monitoring/dashboard.json").replace("$__rate_interval", "1m");
+    let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
+    let rule = |panel: &Value| json!({"record": format!("panel_{}", panel["id"]), "expr": panel["targets"][0]["expr"]});
+    let rules: Vec<Value> = dashboard["panels"].as_array().unwrap().iter().map(rule).collect();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    serde_json::to_writer(&file, &json!({"groups": [{"name": "dashboard", "rules": rules}]})).unwrap();
+    promtool(&["check", "rules", "alerts.yaml", file.path().to_str().unwrap()]);
+}
+
+#[test]
+fn io_is_counted_passes_are_traced_and_an_orphan_is_found() {
+    let cluster = LocalCluster::up(3).unwrap();
+    let objects = Objects::of(&cluster.dir().join("kubeconfig")).unwrap();
+    cluster.create("data", 16).unwrap();
+    let load = cluster.attach("data", "node-1", 60).unwrap().keep_busy(&cluster.dir().join("writes")).unwrap();
+    for (more, rows) in [("data", 1), ("--replicas", 3)] {
+        let top = cluster.json(&["top", "-n", "1", "--interval", "1", more]).unwrap();
+        let busy =
+            top.as_array().unwrap().iter().filter(|row| row["write"]["p99Ns"].is_u64() && row["node"] == "node-1");
+        assert_eq!(busy.count(), rows, "{top:#}");
+    }
+    let writes = load.end().unwrap()["write"]["ios"].as_u64().unwrap();
+    let told = metrics(&cluster, 1);
+    let counted =
+        told.lines().find_map(|line| line.strip_prefix(r#"addax_volume_io_seconds_count{volume="data",op="write"} "#));
+    assert!(counted.unwrap().parse::<u64>().unwrap().abs_diff(writes) <= 2, "{counted:?} of {writes}");
+    assert!(
+        cluster
+            .cli(&["volume", "trim", "data"])
+            .unwrap_err()
+            .to_string()
+            .contains("no file system of the volume is mounted")
+    );
+
+    // A collector that only listens: what is sent first needs no answer.
+    let collector = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    LocalCluster::signal(&cluster.processes_of_role("node-2", "manager"), nix::sys::signal::SIGTERM).unwrap();
+    wait(|| cluster.processes_of_role("node-2", "manager"), Vec::is_empty);
+    let mut manager = cluster.command(&["manager", "--node", "node-2"]).unwrap();
+    manager.env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{}", collector.local_addr().unwrap()));
+    std::thread::spawn(move || manager.output());
+    collector.set_nonblocking(true).unwrap();
+    let (mut stream, mut sent) = (wait(|| collector.accept(), Result::is_ok).unwrap().0, Vec::new());
+    stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+    let _ = stream.read_to_end(&mut sent);
+    assert!(["addax-manager", "reconcile", "node-2"].iter().all(|word| String::from_utf8_lossy(&sent).contains(word)));
+
+    // The objects are lost, and the data is not.
+    cluster.cli(&["volume", "detach", "data"]).unwrap();
+    for replica in objects.list("replicas", &json!({})) {
+        let path = format!("replicas/{}", replica["metadata"]["name"].as_str().unwrap());
+        objects.patch(&path, json!({"metadata": {"finalizers": null}}));
+        objects.delete(&path);
+    }
+    objects.count("orphans", json!({"spec": {"volumeName": "data", "diskID": "disk-1"}}), 3);
+    let name = objects.list("orphans", &json!({}))[0]["metadata"]["name"].as_str().unwrap().to_owned();
+    objects.says(&format!("orphans/{name}"), "Kept", "InUse", "");
+    assert!(cluster.cli(&["orphan", "delete", &name]).unwrap_err().to_string().contains("names it"));
+    assert_eq!(cluster.json(&["uninstall", "--delete-all-data"]).unwrap().as_array().unwrap().len(), 3);
+    objects.says(&format!("orphans/{name}"), "Kept", "NoRecord", "");
+    cluster.cli(&["orphan", "delete", &name]).unwrap();
+    assert_eq!(cluster.images("data", &[]).unwrap().len(), 2);
 }

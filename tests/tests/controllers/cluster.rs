@@ -1,0 +1,375 @@
+//! Four nodes with real managers and modelled agents on one API server, and the words in which scenarios speak of them.
+//!
+//! Nodes are named by digits: "123" is n1, n2 and n3. No webhook and no admission hook is installed: controllers must not need any.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::time::Duration;
+
+use addax_api::node::DiskSpec;
+use addax_apiserver::{Server, ServerConfig};
+use addax_manager::{ManagerConfig, TlsFiles};
+pub use addax_proto::engine_v1 as pb;
+use control_sim::agent::{Fleet, Machine};
+use control_sim::link::{Link, Weather};
+use control_sim::manager::RunningManager;
+use e2e::kube::{RealApi, install_definitions};
+pub use e2e::objects::wait;
+use e2e::objects::{FOREIGN, Objects, matches};
+pub use serde_json::{Value, json};
+pub use tonic::Code;
+
+pub const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
+pub const GIB: u64 = 1 << 30;
+pub const HOST: &str = "nqn.2014-08.org.example:host";
+/// The volume that most scenarios are about, its engine and its attachment.
+pub const V: &str = "volumes/v";
+pub const E: &str = "engines/v-e";
+pub const A: &str = "volumeattachments/v";
+pub const GONE: Value = Value::Null;
+
+pub struct Cluster {
+    pub managers: BTreeMap<&'static str, RunningManager>,
+    pub fleet: Fleet,
+    pub link: Link,
+    agents: BTreeMap<&'static str, String>,
+    tls: TlsFiles,
+    objects: Objects,
+    real: Option<RealApi>,
+}
+
+impl Deref for Cluster {
+    type Target = Objects;
+
+    fn deref(&self) -> &Objects {
+        &self.objects
+    }
+}
+
+/// The embedded API, with open definitions in the place of those kinds of Kubernetes that a single machine has no use for.
+fn embedded() -> Objects {
+    let stand_in = |[_, version, kind, plural, namespace]: &[&str; 5]| {
+        let group = version.trim_end_matches("v1").trim_end_matches('/');
+        let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+        let version = json!({"name": "v1", "served": true, "storage": true, "schema": schema,
+            "subresources": {"status": {}}, "selectableFields": [{"jsonPath": ".spec.nodeName"}]});
+        let scope = if namespace.is_empty() { "Cluster" } else { "Namespaced" };
+        let spec =
+            json!({"group": group, "names": {"kind": kind, "plural": plural}, "scope": scope, "versions": [version]});
+        serde_json::from_value(json!({"metadata": {"name": format!("{plural}.{group}")}, "spec": spec})).unwrap()
+    };
+    let crds = addax_api::crds().into_iter().chain(FOREIGN[..5].iter().map(stand_in)).collect();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let server = runtime.block_on(Server::start(ServerConfig { crds, ..ServerConfig::default() })).unwrap();
+    Objects::new(runtime, kube::Config::new(format!("http://{}", server.address()).parse().unwrap())).unwrap()
+}
+
+fn real() -> (Objects, Option<RealApi>) {
+    let mut api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start()).unwrap();
+    let objects = Objects::of(&api.kubeconfig()).unwrap();
+    objects.runtime.block_on(install_definitions(&objects.client)).unwrap();
+    api.start_controllers().unwrap();
+    (objects, Some(api))
+}
+
+pub fn name(object: &Value) -> String {
+    object["metadata"]["name"].as_str().unwrap().to_owned()
+}
+
+impl Cluster {
+    pub fn start(is_real: bool) -> Self {
+        let (objects, real) = if is_real { real() } else { (embedded(), None) };
+        let (fleet, tls) = (Fleet::new(objects.client.clone()), control_sim::pki::certificates().unwrap());
+        let agents =
+            NODES.map(|node| (node, objects.runtime.block_on(fleet.add(node, &tls)).unwrap().to_string())).into();
+        let mut cluster = Self { managers: BTreeMap::new(), fleet, link: Link::default(), agents, tls, objects, real };
+        cluster.tidy();
+        cluster
+    }
+
+    /// Whether Kubernetes' own controllers and its eviction are there.
+    pub fn is_real(&self) -> bool {
+        self.real.is_some()
+    }
+
+    pub fn manager(&self, node: &str) -> RunningManager {
+        let config = |client| ManagerConfig {
+            node: node.to_owned(),
+            agent_address: self.agents[node].clone(),
+            default_disk: Some(("d".to_owned(), DiskSpec::file("/d", 100 << 30))),
+            client,
+            tls: Some(self.tls.clone()),
+            namespace: addax_api::NAMESPACE.to_owned(),
+            metrics: None,
+            webhook: None,
+        };
+        RunningManager::start(self.config.clone(), &self.link, config).unwrap()
+    }
+
+    /// The node loses power. Its lease is deleted, which spares the wait for its end.
+    pub fn lose(&mut self, node: &'static str) {
+        self.power_off(node);
+        self.forget(node);
+    }
+
+    pub fn power_off(&mut self, node: &str) {
+        self.managers.remove(node);
+        self.fleet.change(node, |machine| {
+            (machine.silent, machine.cut_off) = (true, true);
+            machine.engines.clear();
+        });
+    }
+
+    /// The manager alone dies.
+    pub fn forget(&mut self, node: &str) {
+        self.managers.remove(node);
+        self.delete(&format!("leases/{node}"));
+        if !self.managers.is_empty() {
+            self.says(&format!("nodes/{node}"), "Ready", "ManagerDown", "");
+        }
+    }
+
+    pub fn bring(&mut self, node: &'static str) {
+        self.fleet.change(node, |machine| (machine.silent, machine.cut_off) = (false, false));
+        if !self.managers.contains_key(node) {
+            self.managers.insert(node, self.manager(node));
+        }
+    }
+
+    /// Waits until the managers have written nothing for a while: they have seen all there is.
+    pub fn rest(&self) {
+        let writes = || {
+            self.link.take_writes();
+            std::thread::sleep(Duration::from_millis(300));
+            self.link.take_writes()
+        };
+        wait(writes, Vec::is_empty);
+    }
+
+    /// It matches, and stays so.
+    #[track_caller]
+    pub fn stays(&self, path: &str, pattern: Value) {
+        self.until(path, pattern.clone());
+        self.rest();
+        assert!(matches(&self.get(path), &pattern), "{}", self.get(path));
+    }
+
+    #[track_caller]
+    pub fn set(&self, setting: &str, value: &str) {
+        self.edit(&format!("settings/{setting}"), json!({ "value": value }));
+        self.stays(&format!("settings/{setting}"), json!({"status": {"value": value}}));
+    }
+
+    /// Changes a node's spec, and lets all managers see that.
+    pub fn node(&self, node: &str, spec: Value) {
+        self.edit(&format!("nodes/{node}"), spec);
+        self.rest();
+    }
+
+    pub fn zones(&self, zones: &str) {
+        NODES
+            .iter()
+            .zip(zones.chars())
+            .for_each(|(node, zone)| self.edit(&format!("nodes/{node}"), json!({ "zone": zone })));
+        self.rest();
+    }
+
+    pub fn declare(&self, volume: &str, mut spec: Value) {
+        spec.as_object_mut().unwrap().entry("size").or_insert(GIB.into());
+        self.create(&format!("volumes/{volume}"), json!({ "spec": spec }));
+    }
+
+    /// A detached volume with a copy on each of these nodes.
+    #[track_caller]
+    pub fn make(&self, volume: &str, nodes: &str, mut spec: Value) {
+        (spec["numberOfReplicas"], spec["nodeSelector"]) = (nodes.len().into(), json!([nodes]));
+        self.declare(volume, spec);
+        self.status(&format!("volumes/{volume}"), json!({"state": "detached"}));
+        self.edit(&format!("volumes/{volume}"), json!({"nodeSelector": null}));
+    }
+
+    pub fn ticket(&self, volume: &str, id: &str, type_: &str, node: &str) {
+        let (path, ticket) = (
+            format!("volumeattachments/{volume}"),
+            json!({"type": type_, "nodeID": node, "parameters": {"allowedHosts": [HOST]}}),
+        );
+        self.until(&path, json!({}));
+        self.edit(&path, json!({"tickets": {id: ticket}}));
+    }
+
+    #[track_caller]
+    pub fn attach(&self, volume: &str, node: &str) -> Value {
+        self.ticket(volume, "t", "api", node);
+        self.status(&format!("volumes/{volume}"), json!({"state": "attached", "currentNodeID": node}))
+    }
+
+    #[track_caller]
+    pub fn detach(&self) -> Value {
+        self.edit(A, json!({"tickets": null}));
+        self.status(V, json!({"state": "detached"}))
+    }
+
+    /// The volume `v` with copies on these nodes, attached to n1.
+    #[track_caller]
+    pub fn serve(&self, nodes: &str) {
+        self.make("v", nodes, json!({}));
+        self.attach("v", "n1");
+    }
+
+    /// The name of the copy of `v` on a node.
+    pub fn copy(&self, node: &str) -> String {
+        name(&self.list("replicas", &json!({"spec": {"volumeName": "v", "nodeID": node}}))[0])
+    }
+
+    /// The nodes that have such data, each once for every replica.
+    fn holding(&self, wanted: impl Fn(&pb::Replica) -> bool) -> String {
+        NODES
+            .map(|node| {
+                node[1..].repeat(
+                    self.fleet.look(node, |machine| machine.replicas.values().filter(|found| wanted(found)).count()),
+                )
+            })
+            .concat()
+    }
+
+    pub fn members(&self) -> String {
+        let names = self.get(V)["status"]["config"]["inSync"].as_array().cloned().unwrap_or_default();
+        self.holding(|replica| names.contains(&json!(replica.name)))
+    }
+
+    /// Waits until the copies of `v` that are in sync are on just these nodes.
+    #[track_caller]
+    pub fn in_sync(&self, nodes: &str) {
+        wait(|| self.members(), |found| found == nodes);
+    }
+
+    /// Waits until there is data on just these nodes.
+    #[track_caller]
+    pub fn data(&self, nodes: &str) {
+        wait(|| self.holding(|_| true), |found| found == nodes);
+    }
+
+    /// Waits until just these nodes have something of snapshots.
+    #[track_caller]
+    pub fn snapshots_on(&self, nodes: &str) {
+        wait(
+            || self.holding(|replica| replica.snapshots.iter().any(|all| !all.snapshots.is_empty())),
+            |found| found == nodes,
+        );
+    }
+
+    #[track_caller]
+    pub fn snapshot(&self, snapshot: &str) -> Value {
+        self.create(&format!("snapshots/{snapshot}"), json!({"spec": {"volume": "v"}}));
+        self.status(&format!("snapshots/{snapshot}"), json!({"ready": true, "allocatedBytes": 4096}))
+    }
+
+    pub fn calls(&self, method: &str) -> usize {
+        NODES
+            .iter()
+            .map(|node| self.fleet.look(node, |machine| machine.calls.iter().filter(|call| **call == method).count()))
+            .sum()
+    }
+
+    pub fn refuse(&self, method: &'static str, code: Code) {
+        NODES.iter().for_each(|node| self.fleet.change(node, |machine| machine.refused.extend([(method, code)])));
+    }
+
+    pub fn refuse_nothing(&self) {
+        NODES.iter().for_each(|node| self.fleet.change(node, |machine| machine.refused.clear()));
+    }
+
+    /// Waits for an event about the object as it is now.
+    #[track_caller]
+    pub fn told(&self, path: &str, reason: &str) {
+        let uid = self.get(path)["metadata"]["uid"].take();
+        let events = format!("events?fieldSelector=reason={reason},involvedObject.uid={}", uid.as_str().unwrap());
+        wait(|| self.list(&events, &json!({})).len(), |count| *count > 0);
+    }
+
+    /// Brings the cluster back to how it began, by the controllers' own means. So every scenario also shows that from where it
+    /// ends all can be deleted, that no data is left then, and that no agent was asked for what is forbidden.
+    pub fn tidy(&mut self) {
+        self.link.set(Weather::Fine);
+        for node in NODES {
+            self.fleet.change(node, |machine| {
+                let Machine { info, mut disks, replicas, engines, violations, .. } = std::mem::take(machine);
+                disks
+                    .values_mut()
+                    .for_each(|disk| (disk.reason, disk.available_bytes) = (String::new(), disk.size_bytes));
+                *machine = Machine { info, disks, replicas, engines, violations, ..Machine::default() };
+            });
+            self.bring(node);
+        }
+        let kinds = [
+            "pods",
+            "pvs",
+            "kubeattachments",
+            "kubenodes",
+            "configmaps",
+            "recurringjobs",
+            "supportbundles",
+            "volumes",
+            "snapshots",
+            "engineimages",
+        ];
+        kinds.iter().for_each(|kind| self.delete(kind));
+        for attachment in self.list("volumeattachments", &json!({})) {
+            let _ = self.send(
+                "PATCH",
+                &format!("volumeattachments/{}", name(&attachment)),
+                json!({"spec": {"tickets": null}}),
+            );
+        }
+        let settings = wait(
+            || self.list("settings", &json!({"status": {"fromConfigMap": null}})),
+            |all| all.len() == addax_api::setting::SETTINGS.len(),
+        );
+        for setting in settings.iter().filter(|setting| setting["spec"]["value"] != "") {
+            self.edit(&format!("settings/{}", name(setting)), json!({"value": ""}));
+            self.status(&format!("settings/{}", name(setting)), json!({"value": addax_api::setting::find(&name(setting)).map(|info| info.default).filter(|text| !text.is_empty())}));
+        }
+        ["volumes", "volumeattachments", "engines", "replicas", "snapshots", "engineimages", "pvs"]
+            .iter()
+            .for_each(|kind| self.count(kind, json!({}), 0));
+        let orphans = || {
+            for orphan in self.list("orphans", &json!({})) {
+                let _ =
+                    self.send("PATCH", &format!("orphans/{}", name(&orphan)), json!({"spec": {"deleteData": true}}));
+            }
+            self.holding(|_| true)
+        };
+        wait(orphans, String::is_empty);
+        self.count("orphans", json!({}), 0);
+        NODES.iter().for_each(|node| self.tidy_node(node));
+    }
+
+    fn tidy_node(&self, node: &str) {
+        let path = format!("nodes/{node}");
+        let disk = json!({"storageScheduled": 0, "storageAvailable": 100 * GIB});
+        let found = self.until(&path, json!({"status": {"ownerID": node, "diskStatus": {"d": disk}}}));
+        if found["status"]["kubernetes"].is_object() {
+            self.status(&path, json!({"kubernetes": {"gone": true}}));
+            self.patch(&format!("{path}/status"), json!({"status": {"kubernetes": null}}));
+        }
+        if found["spec"]["disks"]["e"].is_object() {
+            self.edit(&path, json!({"disks": {"e": {"allowScheduling": false}}}));
+            self.status(&path, json!({"diskStatus": {"e": {"storageScheduled": 0}}}));
+        }
+        // A tag for every set of nodes that it is in.
+        let sets = (1..16)
+            .map(|set| (0..4).filter(|bit| set >> bit & 1 == 1).map(|bit| (bit + 1).to_string()).collect::<String>());
+        let tags: Vec<String> = sets.filter(|set| set.contains(&node[1..])).collect();
+        let disk = json!({"allowScheduling": true, "evictionRequested": null, "tags": null, "storageReserved": null});
+        let spec = json!({"allowScheduling": true, "evictionRequested": null, "zone": null, "tags": tags, "disks": {"d": disk, "e": null}});
+        if !matches(&found["spec"], &spec) {
+            self.node(node, spec);
+        }
+        self.says(&path, "Schedulable", "Schedulable", "");
+        wait(|| self.fleet.look(node, |machine| machine.engines.len() + machine.info.images.len()), |left| *left == 0);
+        self.fleet.change(node, |machine| {
+            assert_eq!(machine.violations, [""; 0]);
+            machine.calls.clear();
+        });
+    }
+}
