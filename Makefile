@@ -9,10 +9,13 @@ TARGET = $${CARGO_TARGET_DIR:-$(CURDIR)/target}
 # Tests are chosen by their names, out of the whole workspace: each other choice of packages has other features, and would build
 # all dependencies once more.
 TEST = $(CARGO) test --workspace
-E2E = $(addprefix --test ,$(basename $(notdir $(wildcard tests/tests/*.rs) $(patsubst %/main.rs,%,$(wildcard tests/tests/*/main.rs)))))
-BESIDE_E2E = --exclude e2e --exclude engine-fleet
+tests_of = $(sort $(basename $(notdir $(wildcard $(1:=/tests/*.rs)) $(patsubst %/main.rs,%,$(wildcard $(1:=/tests/*/main.rs))))))
+E2E = $(addprefix --test ,$(call tests_of,tests))
+SIMULATIONS = planted seeds holds product store
+OTHERS = $(filter-out $(SIMULATIONS) runs instructions,$(call tests_of,control/* spdk-engine/* csi hugepages perf proto))
 
-.PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions
+.PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions \
+	simulations bench-control bench-attach faults coverage
 
 help: ## this list
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | sort | expand -t 14
@@ -29,14 +32,20 @@ demo: build ## the main job end to end on this machine, cleaned up afterwards
 programs: # all programs as the tests build them; naming a test makes it the tests' features
 	$(CARGO) build --workspace --bins --test schema
 
+# Tests on real processes mostly wait, and simulations only compute: these get the time that those leave.
 test: setup programs ## everything the project can show about itself on one machine
 	$(TEST) --lib
-	ADDAX_ENGINE=$(TARGET)/debug/addax-engine $(TEST) $(BESIDE_E2E) --bins --test '*'
+	ADDAX_ENGINE=$(TARGET)/debug/addax-engine $(TEST) --bins $(addprefix --test ,$(OTHERS))
 	$(TEST) --doc
+	$(TEST) --no-run $(E2E)
+	nice -n 19 $(MAKE) simulations >$(TARGET)/simulations.log 2>&1 & $(MAKE) e2e; real=$$?; \
+		wait $$!; simulated=$$?; cat $(TARGET)/simulations.log; exit $$((real | simulated))
+
+simulations: ## the bounded share of the simulators and models, and the counts of instructions
 	$(CARGO) run --release -p engine-sim -- --seeds $(SEEDS)
 	$(MAKE) instructions
 	$(CARGO) test --release -p engine-fleet
-	$(MAKE) e2e
+	$(TEST) $(addprefix --test ,$(SIMULATIONS))
 
 e2e: setup programs ## the tests on real processes alone (make e2e E2E="--test clone")
 	$(TEST) --no-fail-fast $(E2E) -- --test-threads=1
@@ -65,7 +74,7 @@ guest: setup programs ## the real-Linux-kernel tests alone
 	$(TEST) --test 'guest*' -- --test-threads=1
 
 k8s: setup programs ## the suites on a real kube-apiserver alone
-	$(TEST) --test 'k8s*' -- --test-threads=1
+	$(TEST) --test 'k8s*' --test controllers -- --test-threads=1
 
 sim: ## the mirror's simulator over SEEDS (make sim SEEDS=0..20000)
 	$(CARGO) run --release -p engine-sim -- --seeds $(SEEDS)
@@ -100,6 +109,19 @@ bench-rebuild: programs build ## what a rebuild costs its hosts, and its speed w
 
 bench-node-loss: programs build ## LOSS_VOLUMES=1000 lose a node: time until they are safe, writes to the API; report under target/bench
 	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/node_loss
+
+bench-control: ## three managers among 100 nodes and up to 10000 volumes; report under target/bench (BENCH="--help" for options)
+	$(CARGO) build --release -p addax -p addax-engine -p addax-perf -p control-sim
+	$(TARGET)/release/bench-control --addax $(TARGET)/release/addax --out $(TARGET)/bench $(BENCH)
+
+bench-attach: programs build ## from a volume's declaration, and from the loss of its node, until a host writes; report under target/bench
+	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/attach_times
+
+faults: setup programs ## faults of managers and of the API server under load, with stops of a whole minute
+	ADDAX_FAULT_SECONDS=60 $(TEST) --test manager_faults -- --nocapture
+
+coverage: ## lines of the plans that their own tests run; fails below 95 % (LLVM_BIN: llvm-cov and llvm-profdata of rustc's LLVM)
+	tests/coverage.py
 
 delta: build ## what crosses the wire when a replica of a volume of DELTA_MIB=10240 was away
 	ADDAX_DELTA_MIB=$(DELTA_MIB) ADDAX_DELTA_AWAY_SECONDS=60 ADDAX_ENGINE_BIN=$(TARGET)/release/addax-engine \
