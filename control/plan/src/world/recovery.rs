@@ -154,12 +154,6 @@ impl World {
         condition::is_true(&self.status("v").conditions, CONDITION_RECOVERY_HOLD)
     }
 
-    fn ticks(&mut self, count: u32) {
-        for _ in 0..count {
-            self.tick();
-        }
-    }
-
     fn names(&self) -> Vec<String> {
         self.truth.replicas.names().map(str::to_owned).collect()
     }

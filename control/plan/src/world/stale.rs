@@ -42,7 +42,7 @@ proptest! {
 
     #[test]
     fn old_caches_delete_nothing_that_a_record_names(
-        steps in proptest::collection::vec((happening(), [0..12_usize; Kind::ALL.len()]), 1..16),
+        steps in proptest::collection::vec((happening(), [const { 0..12_usize }; Kind::ALL.len()]), 1..16),
     ) {
         let mut world = world_with_volume();
         world.choose("orphan-auto-deletion", "true");

@@ -252,7 +252,7 @@ impl Model {
     }
 
     fn all(&self, plural: &str) -> Result<impl Iterator<Item = addax_apiserver::store::Entry>> {
-        let listed = self.store.list(&Scope::resource(&format!("{plural}.{GROUP}"), None), None, None)?;
+        let listed = self.store.list(&Scope::resource(format!("{plural}.{GROUP}"), None), None, None)?;
         Ok(listed.entries.into_iter().map(|(_, entry)| entry))
     }
 
