@@ -35,8 +35,14 @@ impl Collector for Io {
             let name = format!("{of}_io_seconds");
             let mut metric = encoder.encode_descriptor(&name, help(&name), None, MetricType::Histogram)?;
             for (labels, op) in all().flat_map(ops) {
-                let buckets: Vec<(f64, u64)> =
-                    self.0.bounds_ns.iter().map(seconds).chain([f64::MAX]).zip(op.buckets.iter().copied()).collect();
+                let buckets: Vec<(f64, u64)> = self
+                    .0
+                    .bounds_ns
+                    .iter()
+                    .map(seconds)
+                    .chain([f64::INFINITY])
+                    .zip(op.buckets.iter().copied())
+                    .collect();
                 metric.encode_family(&labels)?.encode_histogram::<NoLabelSet>(
                     seconds(&op.latency_ns),
                     op.buckets.iter().sum(),
