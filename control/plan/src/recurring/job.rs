@@ -5,9 +5,9 @@ use addax_api::{Time, condition};
 use jiff::{SignedDuration, Timestamp};
 
 use super::schedule::{Due, Schedule, believed, due};
-use super::{begins_until, is_busy, run_of};
+use super::{begins_until, is_busy, is_open, run_of};
 use crate::action::{Action, Severity};
-use crate::observed::Observed;
+use crate::observed::{Observed, Tabled};
 use crate::write;
 
 /// What is to be done for a recurring job now.
@@ -20,7 +20,14 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut pass = Pass { observed, job: old, now, more: Vec::new() };
     pass.requested(status);
     pass.follow(status);
-    let mut actions = write::patches(old, &new);
+    let mut actions = Vec::new();
+    if status.run != old.status.as_ref().map_or(0, |status| status.run) {
+        // What seems left out of the last run may have begun just before its deadline; if any has, one of the first has.
+        let left_out =
+            observed.volumes.iter().filter(|volume| is_open(old, volume)).take(old.spec.concurrency as usize);
+        actions.extend(left_out.map(|volume| Action::Confirm { object: volume.reference() }));
+    }
+    actions.extend(write::patches(old, &new));
     actions.append(&mut pass.more);
     actions
 }

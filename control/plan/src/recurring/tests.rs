@@ -89,6 +89,7 @@ impl Managers {
                     },
                     Action::PatchStatus { object, .. }
                     | Action::PatchSpec { object, .. }
+                    | Action::Confirm { object }
                     | Action::Delete { object } => self.version(object).as_ref() != Some(&object.resource_version),
                     _ => continue,
                 };
