@@ -126,6 +126,8 @@ mod tests {
         assert!(matches!(&plan(&seen, "n1", at(0))[..], [Action::Create(_)]));
         assert_eq!(plan(&seen, "n2", at(0)), []);
         let seen = seen.with(instance_manager("n1"));
+        assert!(matches!(&plan(&seen, "n1", at(0))[..], [Action::Delete { .. }]), "it goes with its node");
+        let seen = seen.with(crate::build::node("n1"));
         let actions = plan(&seen, "n1", at(0));
         let [Action::PatchStatus { patch, .. }] = &actions[..] else { panic!("{actions:?}") };
         assert_eq!(patch["status"]["currentState"], "unknown");

@@ -131,19 +131,20 @@ fn a_volume_gets_its_own_process_when_it_is_attached_and_its_image_at_once() {
 fn only_an_orphan_that_a_complete_volume_does_without_goes_by_itself() {
     let mut world = world_with_volume();
     let member = world.config("v").unwrap().in_sync.remove(0);
-    world.truth.replicas.remove(&member);
     ["v-r-old", "w-r-old"].iter().for_each(|name| world.start_replica("n1", name, (true, 1 << 20), None).unwrap());
     let reasons = |world: &mut World| {
         world.settle();
         [&member, "v-r-old", "w-r-old"]
             .map(|name| world.says(Kind::Orphan, name, "Kept").split(':').next().unwrap().to_owned())
     };
-    assert_eq!(reasons(&mut world), ["InUse", "NotAsked", "NoRecord"]);
+    assert_eq!(reasons(&mut world), ["", "NotAsked", "NoRecord"]);
     world.choose("orphan-auto-deletion", "true");
     world.choose("orphan-auto-deletion-grace-seconds", "0");
     world.resize_set("v", 4);
-    assert_eq!(reasons(&mut world), ["InUse", "VolumeDegraded", "NoRecord"]);
+    assert_eq!(reasons(&mut world), ["", "VolumeDegraded", "NoRecord"]);
     world.resize_set("v", 3);
+    assert_eq!(reasons(&mut world), ["", "", "NoRecord"]);
+    world.truth.replicas.remove(&member);
     assert_eq!(reasons(&mut world), ["InUse", "", "NoRecord"]);
     for mut orphan in world.truth.orphans.clone().iter().cloned() {
         orphan.spec.delete_data = true;
