@@ -92,6 +92,10 @@ impl<K: Clone + Ord + Hash> Queue<K> {
                 if let Some(key) = state.take() {
                     return key;
                 }
+                // The first list wakes every object there is; that much room is not needed again.
+                let room = 2 * state.entries.len() + 64;
+                state.entries.shrink_to(room);
+                state.ready.shrink_to(room);
                 state.timers.first().map(|(due, _)| *due)
             };
             match timer {

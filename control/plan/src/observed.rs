@@ -501,8 +501,8 @@ fn begins_as_snapshot(replica: &Replica) -> bool {
 #[derive(Clone, Debug)]
 pub struct Table<T> {
     objects: BTreeMap<String, Arc<T>>,
-    by_volume: BTreeMap<String, BTreeSet<String>>,
-    by_node: BTreeMap<String, BTreeSet<String>>,
+    by_volume: Index<T>,
+    by_node: Index<T>,
     notable: BTreeSet<String>,
     /// By node: how many objects there are of each disk and size.
     promised: BTreeMap<String, BTreeMap<(String, i64), i64>>,
@@ -526,10 +526,10 @@ impl<T: Tabled> Table<T> {
         let name = object.name_any();
         self.remove(&name);
         if let Some(volume) = object.volume() {
-            self.by_volume.entry(volume.to_owned()).or_default().insert(name.clone());
+            remember(&mut self.by_volume, volume, &name, &object);
         }
         if let Some(node) = object.node() {
-            self.by_node.entry(node.to_owned()).or_default().insert(name.clone());
+            remember(&mut self.by_node, node, &name, &object);
         }
         if object.is_notable() {
             self.notable.insert(name.clone());
@@ -570,6 +570,11 @@ impl<T: Tabled> Table<T> {
         self.objects.get(name).map(Arc::as_ref)
     }
 
+    /// The object of that name, to be kept without a copy.
+    pub fn share(&self, name: &str) -> Option<Arc<T>> {
+        self.objects.get(name).cloned()
+    }
+
     /// The object of that name, with the name as it is kept here.
     pub fn get_key(&self, name: &str) -> Option<(&str, &T)> {
         self.objects.get_key_value(name).map(|(key, object)| (key.as_str(), object.as_ref()))
@@ -602,32 +607,37 @@ impl<T: Tabled> Table<T> {
 
     /// The objects that belong to the volume, by name.
     pub fn of_volume<'a>(&'a self, volume: &str) -> impl Iterator<Item = &'a T> + use<'a, T> {
-        self.pick(&self.by_volume, volume)
+        self.by_volume.get(volume).into_iter().flatten().map(Arc::as_ref)
     }
 
     /// The objects that stand on the node, by name.
     pub fn on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a T> + use<'a, T> {
-        self.pick(&self.by_node, node)
+        self.by_node.get(node).into_iter().flatten().map(Arc::as_ref)
     }
 
     /// The objects that are [notable](Tabled::is_notable), by name.
     pub fn notable(&self) -> impl Iterator<Item = &T> {
         self.notable.iter().filter_map(|name| self.get(name))
     }
-
-    fn pick<'a>(
-        &'a self,
-        index: &'a BTreeMap<String, BTreeSet<String>>,
-        key: &str,
-    ) -> impl Iterator<Item = &'a T> + use<'a, T> {
-        index.get(key).into_iter().flatten().filter_map(|name| self.get(name))
-    }
 }
 
-fn forget(index: &mut BTreeMap<String, BTreeSet<String>>, key: &str, name: &str) {
-    if let Some(names) = index.get_mut(key) {
-        names.remove(name);
-        if names.is_empty() {
+/// Lists in the order of names: most have three objects or one, and a tree would have room for eleven.
+type Index<T> = BTreeMap<String, Vec<Arc<T>>>;
+
+fn position<T: Tabled>(objects: &[Arc<T>], name: &str) -> usize {
+    objects.partition_point(|object| object.meta().name.as_deref().unwrap_or_default() < name)
+}
+
+fn remember<T: Tabled>(index: &mut Index<T>, key: &str, name: &str, object: &Arc<T>) {
+    let objects = index.entry(key.to_owned()).or_default();
+    objects.insert(position(objects, name), object.clone());
+}
+
+/// Takes out an object that is there.
+fn forget<T: Tabled>(index: &mut Index<T>, key: &str, name: &str) {
+    if let Some(objects) = index.get_mut(key) {
+        objects.remove(position(objects, name));
+        if objects.is_empty() {
             index.remove(key);
         }
     }

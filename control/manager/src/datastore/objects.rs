@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use addax_api::{ObjectMeta, ResourceExt};
+use addax_api::ObjectMeta;
 use addax_plan::action::{CallTarget, Key, Kind};
 use addax_plan::observed::Observed;
 use addax_plan::related;
@@ -26,14 +26,17 @@ fn version(meta: &ObjectMeta) -> u64 {
 }
 
 /// The object without what no plan reads, which is most of its bytes. Patches name what changes, so nothing of it is lost.
-pub(super) fn slim<K: Stored>(mut object: K) -> K {
+fn slim<K: Stored>(mut object: K) -> Arc<K> {
     let meta = object.meta_mut();
     (meta.managed_fields, meta.annotations) = (None, None);
     if matches!(K::KIND, Kind::Replica | Kind::Engine | Kind::VolumeAttachment) {
         meta.labels = None;
     }
+    if matches!(K::KIND, Kind::Engine | Kind::VolumeAttachment) {
+        meta.owner_references = None;
+    }
     // Lists that were parsed have room to spare; those of a copy have none.
-    object.clone()
+    Arc::new(object.clone())
 }
 
 impl Datastore {
@@ -41,7 +44,7 @@ impl Datastore {
     pub fn watched<K: Stored>(&self, object: K) {
         self.change::<K>(&object.name_any(), |state| {
             state.advance::<K>(version(object.meta()));
-            state.put(object, Source::Watch)
+            state.put(slim(object), Source::Watch)
         });
     }
 
@@ -62,12 +65,20 @@ impl Datastore {
         });
     }
 
+    /// What a list keeps of an object until it is complete. One that is here already costs nothing, or each new list would double
+    /// the memory.
+    pub fn for_list<K: Stored>(&self, object: K) -> Arc<K> {
+        let here = K::table(&self.lock().observed).share(&object.name_any());
+        let same = |here: &Arc<K>| here.meta().resource_version == object.meta().resource_version;
+        here.filter(same).unwrap_or_else(|| slim(object))
+    }
+
     /// A list tells everything there is, but for what it leaves out: `unreadable` are the names of objects that exist
     /// and cannot be read. Returns the names of objects that are here and not in the list, and may be newer than it:
     /// ask for them one by one.
-    pub fn listed<K: Stored>(&self, objects: Vec<K>, unreadable: &BTreeSet<String>) -> Vec<String> {
+    pub fn listed<K: Stored>(&self, objects: Vec<Arc<K>>, unreadable: &BTreeSet<String>) -> Vec<String> {
         let told = objects.iter().map(|object| version(object.meta())).max().unwrap_or(0);
-        let names: BTreeSet<String> = objects.iter().map(ResourceExt::name_any).collect();
+        let names: BTreeSet<String> = objects.iter().map(|object| object.name_any()).collect();
         let (missing, position) = {
             let mut state = self.lock();
             let position = state.position::<K>().max(told);
@@ -104,7 +115,7 @@ impl Datastore {
         if over {
             return self.answered_end::<K>(&name, &object.uid().unwrap_or_default());
         }
-        self.change::<K>(&name, |state| state.put(object, Source::Answer));
+        self.change::<K>(&name, |state| state.put(slim(object), Source::Answer));
     }
 
     /// The API server answered that the object with this uid is gone.
@@ -158,7 +169,7 @@ impl State {
         K::table(&self.observed).get(name).map(|object| object.meta())
     }
 
-    fn put<K: Stored>(&mut self, object: K, source: Source) -> bool {
+    fn put<K: Stored>(&mut self, object: Arc<K>, source: Source) -> bool {
         let (name, new) = (object.name_any(), version(object.meta()));
         let old = self.known::<K>(&name).map(version);
         let late = source == Source::Answer && old.is_none() && new != 0 && new <= self.position::<K>();
@@ -168,7 +179,7 @@ impl State {
         if late || ended || old_news {
             return false;
         }
-        K::table_mut(&mut self.observed).put(Arc::new(slim(object)));
+        K::table_mut(&mut self.observed).put(object);
         true
     }
 
@@ -273,7 +284,7 @@ mod tests {
         store.watched(volume("kept", 2));
         store.answered(volume("own", 9));
         let unreadable = BTreeSet::from(["kept".to_owned()]);
-        let doubtful = store.listed(vec![volume("v", 5)], &unreadable);
+        let doubtful = store.listed(vec![store.for_list(volume("v", 5))], &unreadable);
         assert_eq!(doubtful, ["own"]);
         let here: Vec<String> = store.read(|observed| observed.volumes.names().map(str::to_owned).collect());
         assert_eq!(here, ["kept", "own", "v"]);

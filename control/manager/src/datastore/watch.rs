@@ -62,7 +62,7 @@ struct Watch<K: Stored> {
 
 /// A list on its way.
 struct Listing<K> {
-    objects: Vec<K>,
+    objects: Vec<Arc<K>>,
     unreadable: BTreeSet<String>,
 }
 
@@ -89,7 +89,7 @@ impl<K: Stored> Watch<K> {
     async fn take(&mut self, event: Event<DeserializeGuard<K>>) {
         match event {
             Event::Init => self.listing = Listing::default(),
-            Event::InitApply(DeserializeGuard(Ok(object))) => self.listing.objects.push(super::objects::slim(object)),
+            Event::InitApply(DeserializeGuard(Ok(object))) => self.listing.objects.push(self.store.for_list(object)),
             Event::InitApply(DeserializeGuard(Err(invalid))) => {
                 self.unreadable(&invalid);
                 self.listing.unreadable.extend(invalid.metadata.name);
