@@ -7,9 +7,9 @@ use super::{Pass, integrity, revert};
 use crate::action::{Action, Severity};
 use crate::write;
 
-/// The events of a pass.
+/// The events of a pass that tell of the volume itself.
 pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
-    let mut events = replicas(pass);
+    let mut events = Vec::new();
     let (Some(before), Some(after)) = (&pass.old.status, &pass.new.status) else {
         return events;
     };
@@ -64,29 +64,20 @@ fn hold(status: &VolumeStatus) -> Option<&Condition> {
     condition::get(&status.conditions, CONDITION_RECOVERY_HOLD).filter(|found| found.status == ConditionStatus::True)
 }
 
-/// Copies that were lost, and those that have everything again.
-fn replicas(pass: &Pass<'_>) -> Vec<Action> {
-    let was_healthy = |replica: &Replica| replica.spec.last_healthy_at.is_some();
-    // The first copies of a volume are no news.
-    let began = pass.observed.replicas.of_volume(pass.name).any(was_healthy);
-    let mut events = Vec::new();
-    for (name, draft) in &pass.replicas {
-        let Some(old) = pass.observed.replicas.get(name) else { continue };
-        let place = format!("copy {name} on node {}", draft.spec.node_id);
-        if old.spec.failed_at.is_none() && draft.spec.failed_at.is_some() {
-            let modes = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| &status.replica_modes);
-            let why = modes.and_then(|modes| modes.get(name)).map(|mode| mode.message.as_str()).unwrap_or_default();
-            let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-            events.push(write::event(
-                pass.old,
-                Severity::Warning,
-                "ReplicaLost",
-                format!("{place} is out of use{why}"),
-            ));
-        } else if began && old.spec.last_healthy_at != draft.spec.last_healthy_at {
-            let message = format!("{place} has every acknowledged write");
-            events.push(write::event(pass.old, Severity::Normal, "ReplicaRebuilt", message));
-        }
+/// A copy was lost, or has everything again. This follows the copy's own patch: after a conflict over a later one, the next pass
+/// would see no change any more.
+pub(super) fn of_replica(pass: &Pass<'_>, name: &str, old: &Replica, draft: &Replica) -> Option<Action> {
+    let tell = |severity, reason, what: &str| {
+        write::event(pass.old, severity, reason, format!("copy {name} on node {} {what}", draft.spec.node_id))
+    };
+    if old.spec.failed_at.is_none() && draft.spec.failed_at.is_some() {
+        let modes = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| &status.replica_modes);
+        let why = modes.and_then(|modes| modes.get(name)).map(|mode| mode.message.as_str()).unwrap_or_default();
+        let why = if why.is_empty() { String::new() } else { format!(": {why}") };
+        return Some(tell(Severity::Warning, "ReplicaLost", &format!("is out of use{why}")));
     }
-    events
+    // The first copies of a volume are no news.
+    let began = pass.observed.replicas.of_volume(pass.name).any(|replica| replica.spec.last_healthy_at.is_some());
+    (began && old.spec.last_healthy_at != draft.spec.last_healthy_at)
+        .then(|| tell(Severity::Normal, "ReplicaRebuilt", "has every acknowledged write"))
 }

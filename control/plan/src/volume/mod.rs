@@ -151,6 +151,7 @@ impl<'a> Pass<'a> {
         for (name, draft) in &self.replicas {
             if let Some(old) = self.observed.replicas.get(name) {
                 actions.extend(write::patches(old, draft));
+                actions.extend(events::of_replica(&self, name, old, draft));
             }
         }
         if let (Some(old), Some(draft)) = (self.engine, &self.engine_new) {
