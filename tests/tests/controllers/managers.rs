@@ -120,6 +120,8 @@ fn a_second_manager_of_a_node_waits_for_the_first(c: &mut Cluster) {
 fn at_rest_nothing_is_written_but_leases(c: &mut Cluster) {
     c.serve("123");
     c.snapshot("s");
+    // What an earlier scenario has set back may still be on its way to all nodes.
+    c.count("settings", json!({"status": {"applied": true}}), addax_api::setting::SETTINGS.len());
     let renewal = || {
         let before = c.get("leases/n1");
         wait(|| c.get("leases/n1"), |now| *now != before);
