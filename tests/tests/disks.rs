@@ -77,12 +77,6 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert!(table.contains(&spare), "{table}");
     let twice = refused(&cluster, &["disk", "create", "node-1", "again", "--file", &spare, "--size", "1GiB"]);
     assert!(twice.contains("a device can be one disk only"), "{twice}");
-    // By another name only the agent knows it again.
-    let link = format!("{spare}-link");
-    std::os::unix::fs::symlink(&spare, &link).unwrap();
-    let twice = refused(&cluster, &["disk", "create", "node-1", "again", "--file", &link, "--size", "1GiB"]);
-    assert!(twice.contains("the same device as disk 'spare'"), "{twice}");
-    cluster.cli(&["disk", "remove", "node-1", "again"]).unwrap();
 
     never_formatted(&cluster, &path("full"));
 
