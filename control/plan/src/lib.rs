@@ -62,7 +62,7 @@ pub fn plan(observed: &Observed, key: &Key, now: Timestamp) -> Vec<Action> {
     match ownership::verdict(observed, key, now) {
         Verdict::NotMine => Vec::new(),
         Verdict::Claim => ownership::claim(observed, key),
-        Verdict::Mine => plan_owned(observed, key, now),
+        Verdict::Mine => ownership::fenced(observed, key, plan_owned(observed, key, now)),
     }
 }
 

@@ -5,14 +5,15 @@
 //! one successor takes it, which all managers choose alike among the living (rendezvous hash).
 //!
 //! *Invariant.* A claim is a write of the owner under the object's resourceVersion: of two managers that disagree about
-//! who is alive one fails. An old owner's writes in flight fail on the same version.
+//! who is alive one fails. An old owner's writes in flight fail on the same version. Caches of different kinds are of
+//! different ages, so the version of another object says nothing of who owns this one: see `fenced`.
 //!
 //! *When things fail.* A manager that could not renew its own lease in time must stop acting; the one who takes over
 //! starts from the objects alone.
 
 use jiff::Timestamp;
 
-use crate::action::{Action, Key, Kind};
+use crate::action::{Action, Key, Kind, ObjectRef};
 use crate::hash::rendezvous;
 use crate::observed::{Observed, Tabled};
 use crate::write;
@@ -96,6 +97,31 @@ pub(crate) fn claim(observed: &Observed, key: &Key) -> Vec<Action> {
         write::patches(old, &new)
     }));
     actions.unwrap_or_default()
+}
+
+/// Makes a plan hold only while its object is as it was seen, and so still this manager's: whatever reaches beyond the object comes
+/// after a write or a confirmation of the object itself.
+pub(crate) fn fenced(observed: &Observed, key: &Key, mut actions: Vec<Action>) -> Vec<Action> {
+    let is_own = |object: &ObjectRef| object.kind == key.kind && object.name == key.name;
+    for (at, action) in actions.iter().enumerate() {
+        match action {
+            Action::PatchSpec { object, .. }
+            | Action::PatchStatus { object, .. }
+            | Action::Confirm { object }
+            | Action::Delete { object }
+                if is_own(object) =>
+            {
+                break;
+            }
+            Action::Confirm { .. } | Action::Event { .. } | Action::RequeueAt(_) => {}
+            _ => {
+                let own = crate::with_kind!(key.kind, K => K::table(observed).get(&key.name).map(Tabled::reference));
+                actions.splice(at..at, own.map(|object| Action::Confirm { object }));
+                break;
+            }
+        }
+    }
+    actions
 }
 
 /// When the next lease runs out, if none is renewed: the time at which every plan may change.

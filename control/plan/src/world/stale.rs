@@ -82,6 +82,22 @@ fn a_copy_that_has_joined_since_the_cached_record_is_not_deleted() {
     assert_eq!(world.data[&new.spec.node_id].len(), 1);
 }
 
+#[test]
+fn an_owner_of_before_does_nothing_whichever_of_its_caches_is_old() {
+    for old in [Kind::Volume, Kind::Engine] {
+        let mut world = world_with_volume();
+        world.want("v", Some("n1"));
+        world.settle();
+        let before = world.truth.clone();
+        world.want("v", Some("n2"));
+        world.settle();
+        let (after, agents) = (world.truth.clone(), world.seen_by("n1").agents);
+        world.manage_by("n1", &[before, after.clone()], &Kind::ALL.map(|kind| usize::from(kind == old)));
+        assert_eq!(world.truth.engine_of("v"), after.engine_of("v"), "{old:?}");
+        assert_eq!(world.seen_by("n1").agents, agents, "{old:?}");
+    }
+}
+
 /// Managers do not plan everything again and again: a change has to wake all that it gives work to.
 #[test]
 fn whatever_has_work_to_do_was_woken() {
