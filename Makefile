@@ -15,7 +15,7 @@ SIMULATIONS = planted seeds holds product store
 OTHERS = $(filter-out $(SIMULATIONS) runs instructions,$(call tests_of,control/* spdk-engine/* csi hugepages perf proto))
 
 .PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions \
-	simulations bench-control bench-attach faults coverage
+	simulations bench-control bench-attach faults deaths coverage
 
 help: ## this list
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | sort | expand -t 14
@@ -119,6 +119,9 @@ bench-attach: programs build ## from a volume's declaration, and from the loss o
 
 faults: setup programs ## faults of managers and of the API server under load, with stops of a whole minute
 	ADDAX_FAULT_SECONDS=60 $(TEST) --test manager_faults -- --nocapture
+
+deaths: setup programs ## revert, delete and clone with a death at each of their steps
+	ADDAX_DEATHS=all $(TEST) --test snapshot_deaths -- --nocapture --test-threads=1
 
 coverage: ## lines of the plans that their own tests run; fails below 95 % (LLVM_BIN: llvm-cov and llvm-profdata of rustc's LLVM)
 	tests/coverage.py

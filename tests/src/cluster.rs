@@ -28,7 +28,8 @@ use crate::disk_image;
 use crate::door::Door;
 use crate::engine::rpc_at;
 use crate::netns::{self, HOST_PLACE, HUB, Net, command_in};
-use crate::programs::program;
+use crate::programs::{built, program};
+use crate::steps::Steps;
 pub use crate::verify::{Done, Load, Target};
 
 /// NQN of the host that the tests are.
@@ -54,6 +55,7 @@ pub struct LocalCluster {
     /// By node, the way to the API server; none without a network of its own.
     doors: BTreeMap<String, Door>,
     net: Option<Net>,
+    steps: Option<Steps>,
     /// Locked; the lock goes with the file.
     _turn: File,
 }
@@ -87,13 +89,25 @@ impl LocalCluster {
         Ok(cluster)
     }
 
+    /// As [`Self::up`], with agents whose steps can be followed.
+    ///
+    /// # Errors
+    /// As [`Self::up`].
+    pub fn stepped(nodes: u32) -> Result<(Self, Steps)> {
+        let mut cluster = Self::plan(nodes, &[])?;
+        let steps = Steps::listen(cluster.folder.path().join("steps"))?;
+        cluster.steps = Some(steps.clone());
+        cluster.up_again()?;
+        Ok((cluster, steps))
+    }
+
     fn plan(nodes: u32, more: &[&str]) -> Result<Self> {
         let turn = turn()?;
         // Below the range from which the kernel takes ports of its own, and another one for every test program.
         let port = 12_000 + u16::try_from(std::process::id() % 10_000)?;
         let folder = tempfile::Builder::new().prefix("addax-e2e-").tempdir()?;
         let up = more.iter().map(|arg| (*arg).to_owned()).collect();
-        Ok(Self { folder, nodes, port, up, doors: BTreeMap::new(), net: None, _turn: turn })
+        Ok(Self { folder, nodes, port, up, doors: BTreeMap::new(), net: None, steps: None, _turn: turn })
     }
 
     /// As [`Self::up`], with a network of its own; none, said loudly, where the machine does not allow that.
@@ -191,8 +205,10 @@ impl LocalCluster {
 
     fn command_at(&self, place: &str, args: &[&str]) -> Result<Command> {
         let file = self.net.as_ref().map(|net| net.file(place));
-        let mut command = command_in(file.as_deref(), &program("addax")?);
+        let addax = if self.steps.is_some() { built("debug", "addax") } else { program("addax")? };
+        let mut command = command_in(file.as_deref(), &addax);
         command.arg("--dir").arg(self.dir()).args(args).stdin(Stdio::null());
+        command.envs(self.steps.iter().map(|steps| ("ADDAX_STEPS", steps.socket())));
         Ok(command)
     }
 

@@ -22,4 +22,5 @@ pub mod programs;
 pub mod python;
 pub mod rebuilds;
 pub mod spdk;
+pub mod steps;
 pub mod verify;

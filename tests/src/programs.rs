@@ -16,12 +16,17 @@ pub fn program(name: &str) -> Result<PathBuf> {
     if let Some(dir) = std::env::var_os("ADDAX_BIN_DIR") {
         return Ok(PathBuf::from(dir).join(name));
     }
-    let workspace = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
-    let built = ["release", "debug"].map(|profile| target.join(profile).join(name));
+    let built = ["release", "debug"].map(|profile| built(profile, name));
     let time = |path: &PathBuf| path.metadata().and_then(|m| m.modified()).ok();
     match built.iter().filter(|p| p.exists()).max_by_key(|p| time(p)) {
         Some(path) => Ok(path.clone()),
         None => bail!("{name} is not built: run `make build` first"),
     }
+}
+
+/// Where a profile puts a program.
+pub(crate) fn built(profile: &str, name: &str) -> PathBuf {
+    let workspace = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
+    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
+    target.join(profile).join(name)
 }

@@ -49,6 +49,7 @@ pub mod tls;
 #[cfg(test)]
 pub(crate) mod fake_plane;
 mod run;
+mod steps;
 
 pub use machine::Machine;
 pub use run::{Agent, AgentConfig, DataPlaneConfig, RunError};

@@ -84,6 +84,7 @@ impl KubeArbiter {
     /// Who has called it may give up at any time, also before it is sent.
     async fn write(&self, volume: &str, object: &DynamicObject) -> kube::Result<DynamicObject> {
         let _turn = self.turns.acquire().await;
+        crate::steps::before("record");
         self.volumes.replace_status(volume, &PostParams::default(), object).await
     }
 

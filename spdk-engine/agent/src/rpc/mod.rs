@@ -231,6 +231,7 @@ impl Client {
     }
 
     async fn exchange(&self, method: &str, params: Value) -> Result<Value, RpcError> {
+        crate::steps::before(method);
         let gone = || RpcError::Disconnected { method: method.to_owned() };
         let id = self.ids.fetch_add(1, Ordering::Relaxed);
         let (answer, wait) = oneshot::channel();

@@ -119,6 +119,7 @@ impl Slots {
     /// # Errors
     /// [`SlotsError::Io`]: the record is the one before, or this one; the next write settles it.
     pub fn write(&mut self, payload: &[u8]) -> Result<(), SlotsError> {
+        crate::steps::before("state");
         let sequence = self.sequence + 1;
         let path = self.path(self.next);
         let mut file = File::create(&path).map_err(io_error(&path))?;

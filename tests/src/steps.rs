@@ -1,0 +1,91 @@
+//! The steps of a cluster's agents (calls of data planes that change something, writes of records and of their own state): listed,
+//! and a process killed right before a chosen one, while the agent waits. Only debug builds tell their steps.
+
+use std::io::{BufRead, BufReader};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::Result;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::cluster::arguments;
+
+/// One step, named so that it is the same however the agents' work interleaves.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Step {
+    /// Whose agent takes it.
+    pub node: String,
+    /// A method of the data plane, `record` or `state`.
+    pub name: String,
+    /// How many of that name this agent has taken before.
+    pub nth: usize,
+}
+
+/// Follows the agents that were started with [`Self::socket`].
+#[derive(Clone, Debug)]
+pub struct Steps {
+    socket: PathBuf,
+    trail: Arc<Mutex<Trail>>,
+}
+
+#[derive(Debug, Default)]
+struct Trail {
+    taken: Vec<Step>,
+    trap: Option<(Step, Pid)>,
+}
+
+impl Steps {
+    pub(crate) fn listen(socket: PathBuf) -> Result<Self> {
+        let listener = UnixListener::bind(&socket)?;
+        let steps = Self { socket, trail: Arc::default() };
+        let follower = steps.clone();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                follower.follow(&stream);
+            }
+        });
+        Ok(steps)
+    }
+
+    /// Where agents tell their steps.
+    pub fn socket(&self) -> &Path {
+        &self.socket
+    }
+
+    /// Counts anew; the process of `trap` is killed before its step.
+    pub fn begin(&self, trap: Option<(Step, Pid)>) {
+        *self.lock() = Trail { taken: Vec::new(), trap };
+    }
+
+    /// The steps that were reached since [`Self::begin`].
+    pub fn taken(&self) -> Vec<Step> {
+        self.lock().taken.clone()
+    }
+
+    /// As [`Self::taken`]; nobody is killed from now on.
+    pub fn end(&self) -> Vec<Step> {
+        std::mem::take(&mut *self.lock()).taken
+    }
+
+    /// `None` for what is no step, and for an agent that has died meanwhile.
+    fn follow(&self, stream: &UnixStream) -> Option<()> {
+        let line = BufReader::new(stream).lines().next()?.ok()?;
+        let only_looks = |name: &str| ["_get", "_wait_", "_read_"].iter().any(|part| name.contains(part));
+        let (pid, name) = line.split_once(' ').filter(|(_, name)| !only_looks(name))?;
+        let node = arguments(Pid::from_raw(pid.parse().ok()?)).into_iter().skip_while(|arg| arg != "--node").nth(1)?;
+        let mut trail = self.lock();
+        let nth = trail.taken.iter().filter(|step| step.node == node && step.name == name).count();
+        let step = Step { node, name: name.to_owned(), nth };
+        if let Some((_, victim)) = trail.trap.take_if(|(at, _)| *at == step) {
+            kill(victim, Signal::SIGKILL).ok()?;
+        }
+        trail.taken.push(step);
+        Some(())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Trail> {
+        self.trail.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
