@@ -207,6 +207,7 @@ impl EffectsLog {
             (io::RESERVATION_ACQUIRE, bit::RESERVATIONS, effect::SUPPORTED),
             (io::RESERVATION_RELEASE, bit::RESERVATIONS, effect::SUPPORTED),
             (io::COPY, bit::COPY, WRITES),
+            (io::VERIFY, bit::VERIFY, effect::SUPPORTED),
         ] {
             if oncs & needs == needs {
                 log.io[usize::from(opcode)] = effects;

@@ -1,0 +1,97 @@
+//! The controller's end of one transaction: it takes what Authentication Send brings and gives what Authentication Receive asks for.
+//! Of what both ends allow it chooses the strongest. Anything out of turn fails the transaction for good.
+
+use crate::group::Exchange;
+use crate::message::{self, Message};
+use crate::{Agreement, Challenge, Failure, Hash, Prover, Terms};
+
+/// One transaction.
+pub struct Transaction {
+    terms: Terms,
+    id: u16,
+    state: State,
+    /// What the host is to fetch next.
+    outbox: Option<Message>,
+}
+
+enum State {
+    New,
+    Challenged {
+        hash: Hash,
+        challenge: Challenge,
+        exchange: Exchange,
+    },
+    /// The host has yet to say that it believes the controller.
+    Responded,
+    Over(Result<(), Failure>),
+}
+
+impl Transaction {
+    /// One that waits for the host's first message.
+    #[must_use]
+    pub fn new(terms: Terms) -> Self {
+        Self { terms, id: 0, state: State::New, outbox: None }
+    }
+
+    /// Takes a message of the host.
+    pub fn take(&mut self, bytes: &[u8]) {
+        if matches!(self.state, State::New) {
+            self.id = message::transaction(bytes);
+        }
+        let next = Message::parse(bytes, self.id).and_then(|message| self.next(message));
+        (self.state, self.outbox) = next.unwrap_or_else(|why| (State::Over(Err(why)), Some(Message::Failure1(why))));
+    }
+
+    /// The message that the host fetches.
+    pub fn give(&mut self) -> Vec<u8> {
+        let message = self.outbox.take().unwrap_or_else(|| {
+            self.state = State::Over(Err(Failure::Message));
+            Message::Failure1(Failure::Message)
+        });
+        message.encode(self.id)
+    }
+
+    /// How it has ended, once the host has been told all.
+    #[must_use]
+    pub fn verdict(&self) -> Option<Result<(), Failure>> {
+        match (&self.state, &self.outbox) {
+            (State::Over(verdict), None) => Some(*verdict),
+            _ => None,
+        }
+    }
+
+    fn next(&self, message: Message) -> Result<(State, Option<Message>), Failure> {
+        match (&self.state, message) {
+            _ if self.outbox.is_some() => Err(Failure::Message),
+            (State::New, Message::Negotiate { hashes, groups }) => {
+                let ours = &self.terms.algorithms;
+                let hash =
+                    *ours.hashes.iter().filter(|hash| hashes.contains(&(**hash as u8))).max().ok_or(Failure::Hash)?;
+                let group = *ours
+                    .groups
+                    .iter()
+                    .filter(|group| groups.contains(&(**group as u8)))
+                    .max()
+                    .ok_or(Failure::Group)?;
+                let (challenge, exchange) = (Challenge::new(hash)?, Exchange::new(group)?);
+                let public = exchange.public()?;
+                let asked =
+                    Message::Challenge { hash: hash as u8, group: group as u8, challenge: challenge.clone(), public };
+                Ok((State::Challenged { hash, challenge, exchange }, Some(asked)))
+            }
+            (State::Challenged { hash, challenge: ours, exchange }, Message::Reply { response, challenge, public }) => {
+                let agreement = Agreement::new(self.id, *hash, &exchange.shared(&public)?);
+                agreement.check(&self.terms, Prover::Host, ours, &response)?;
+                if challenge.as_ref().is_some_and(|theirs| theirs.value == ours.value) {
+                    return Err(Failure::Payload);
+                }
+                let response =
+                    challenge.map(|theirs| agreement.respond(&self.terms, Prover::Controller, &theirs)).transpose()?;
+                let state = if response.is_some() { State::Responded } else { State::Over(Ok(())) };
+                Ok((state, Some(Message::Success1 { hash_bytes: hash.bytes() as u8, response })))
+            }
+            (State::Responded, Message::Success2) => Ok((State::Over(Ok(())), None)),
+            _ => Err(Failure::Message),
+        }
+    }
+}

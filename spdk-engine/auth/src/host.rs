@@ -1,0 +1,62 @@
+//! The host's end of one transaction: [`negotiate`], [`reply`], [`Replied::conclude`]; each gives what is to be sent next.
+
+use crate::group::Exchange;
+use crate::message::Message;
+use crate::{Agreement, Challenge, Failure, Prover, Terms};
+
+/// The first message of the transaction `id`.
+#[must_use]
+pub fn negotiate(terms: &Terms, id: u16) -> Vec<u8> {
+    let hashes = terms.algorithms.hashes.iter().map(|hash| *hash as u8).collect();
+    let groups = terms.algorithms.groups.iter().map(|group| *group as u8).collect();
+    Message::Negotiate { hashes, groups }.encode(id)
+}
+
+/// Answers the controller's challenge.
+///
+/// # Errors
+/// The controller's refusal, or what is wrong with its message: also a hash or group that was not offered.
+pub fn reply(terms: Terms, id: u16, received: &[u8]) -> Result<(Replied, Vec<u8>), Failure> {
+    let Message::Challenge { hash, group, challenge: theirs, public } = Message::parse(received, id)? else {
+        return Err(Failure::Message);
+    };
+    let hash = *terms.algorithms.hashes.iter().find(|ours| **ours as u8 == hash).ok_or(Failure::Hash)?;
+    let group = *terms.algorithms.groups.iter().find(|ours| **ours as u8 == group).ok_or(Failure::Group)?;
+    if theirs.value.len() != hash.bytes() {
+        return Err(Failure::Payload);
+    }
+    let exchange = Exchange::new(group)?;
+    let agreement = Agreement::new(id, hash, &exchange.shared(&public)?);
+    let response = agreement.respond(&terms, Prover::Host, &theirs)?;
+    let challenge = terms.controller_secret.as_ref().map(|_| Challenge::new(hash)).transpose()?;
+    let message = Message::Reply { response, challenge: challenge.clone(), public: exchange.public()? };
+    Ok((Replied { terms, agreement, challenge }, message.encode(id)))
+}
+
+/// Tells the controller why the host gives up.
+#[must_use]
+pub fn give_up(id: u16, why: Failure) -> Vec<u8> {
+    Message::Failure2(why).encode(id)
+}
+
+/// A transaction that waits for the controller's verdict.
+#[derive(Debug)]
+pub struct Replied {
+    terms: Terms,
+    agreement: Agreement,
+    challenge: Option<Challenge>,
+}
+
+impl Replied {
+    /// Takes the verdict. There is a last message if the controller was challenged.
+    ///
+    /// # Errors
+    /// The controller's refusal, or that it has not proven itself.
+    pub fn conclude(self, received: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
+        let id = self.agreement.transaction;
+        let Message::Success1 { response, .. } = Message::parse(received, id)? else { return Err(Failure::Message) };
+        let Some(challenge) = &self.challenge else { return Ok(None) };
+        self.agreement.check(&self.terms, Prover::Controller, challenge, &response.unwrap_or_default())?;
+        Ok(Some(Message::Success2.encode(id)))
+    }
+}

@@ -1,0 +1,134 @@
+//! The messages on the wire (Base 2.0, 8.13.4 and 8.13.5). Only their shape is checked here; padding may follow them.
+
+use crate::{Challenge, Failure};
+
+/// Types of messages; the second is also the protocol's number.
+const COMMON: u8 = 0;
+const CHAP: u8 = 1;
+/// Room of each of the two lists of a protocol descriptor.
+const LIST: usize = 30;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Message {
+    Negotiate {
+        hashes: Vec<u8>,
+        groups: Vec<u8>,
+    },
+    Challenge {
+        hash: u8,
+        group: u8,
+        challenge: Challenge,
+        public: Vec<u8>,
+    },
+    Reply {
+        response: Vec<u8>,
+        challenge: Option<Challenge>,
+        public: Vec<u8>,
+    },
+    Success1 {
+        hash_bytes: u8,
+        response: Option<Vec<u8>>,
+    },
+    Success2,
+    /// Of the controller.
+    Failure1(Failure),
+    /// Of the host.
+    Failure2(Failure),
+}
+
+/// The transaction that a message names; 0 if it is too short to.
+pub(crate) fn transaction(bytes: &[u8]) -> u16 {
+    bytes.first_chunk().map_or(0, |&[_, _, _, _, low, high]| u16::from_le_bytes([low, high]))
+}
+
+impl Message {
+    /// Reads a message of the transaction `of`. One that tells of a failure is that failure.
+    pub(crate) fn parse(bytes: &[u8], of: u16) -> Result<Self, Failure> {
+        let (&[kind, id, _, _, _, _, first, second], rest) = bytes.split_first_chunk().ok_or(Failure::Payload)?;
+        match (kind, id) {
+            (COMMON, 0xF0 | 0xF1) => Err(explained(second)),
+            _ if transaction(bytes) != of => Err(Failure::Payload),
+            (COMMON, 0) if first != 0 => Err(Failure::Concatenation),
+            (COMMON, 0) => {
+                let mut offers = rest.chunks_exact(4 + 2 * LIST).take(second.into());
+                let offer = offers.find(|offer| offer[0] == CHAP).ok_or(Failure::Protocol)?;
+                let list = |at: usize, count: u8| offer[at..at + LIST].get(..count.into()).ok_or(Failure::Payload);
+                Ok(Self::Negotiate { hashes: list(4, offer[2])?.into(), groups: list(4 + LIST, offer[3])?.into() })
+            }
+            (CHAP, 1..=4) => Self::parse_chap(id, first, rest).ok_or(Failure::Payload),
+            _ => Err(Failure::Message),
+        }
+    }
+
+    fn parse_chap(id: u8, hash_bytes: u8, rest: &[u8]) -> Option<Self> {
+        let (&[first, group, low, high, sequence @ ..], mut rest) = rest.split_first_chunk::<8>()?;
+        let (public_bytes, sequence) = (u16::from_le_bytes([low, high]), u32::from_le_bytes(sequence));
+        let mut take = |count: u16| rest.split_off(..usize::from(count)).map(<[u8]>::to_vec);
+        Some(match id {
+            1 => {
+                let challenge = Challenge { value: take(hash_bytes.into())?, sequence };
+                Self::Challenge { hash: first, group, challenge, public: take(public_bytes)? }
+            }
+            2 => {
+                let (response, value) = (take(hash_bytes.into())?, take(hash_bytes.into())?);
+                let challenge = (first != 0).then_some(Challenge { value, sequence });
+                Self::Reply { response, challenge, public: take(public_bytes)? }
+            }
+            3 => {
+                Self::Success1 { hash_bytes, response: if first == 0 { None } else { Some(take(hash_bytes.into())?) } }
+            }
+            _ => Self::Success2,
+        })
+    }
+
+    pub(crate) fn encode(&self, transaction: u16) -> Vec<u8> {
+        let [low, high] = transaction.to_le_bytes();
+        let common = |id, first, second| vec![COMMON, id, 0, 0, low, high, first, second];
+        let chap = |id, hash_bytes: usize, fields: [u8; 2], sequence: u32, values: &[u8], public: &[u8]| {
+            let head = [CHAP, id, 0, 0, low, high, hash_bytes as u8, 0];
+            [&head[..], &fields, &(public.len() as u16).to_le_bytes(), &sequence.to_le_bytes(), values, public].concat()
+        };
+        match self {
+            Self::Negotiate { hashes, groups } => {
+                let mut bytes = common(0, 0, 1);
+                bytes.extend([CHAP, 0, hashes.len().min(LIST) as u8, groups.len().min(LIST) as u8]);
+                bytes.extend([hashes, groups].into_iter().flat_map(|list| list.iter().chain(&[0; LIST]).take(LIST)));
+                bytes
+            }
+            Self::Challenge { hash, group, challenge: Challenge { value, sequence }, public } => {
+                chap(1, value.len(), [*hash, *group], *sequence, value, public)
+            }
+            Self::Reply { response, challenge, public } => {
+                let none = Challenge { value: vec![0; response.len()], sequence: 0 };
+                let Challenge { value, sequence } = challenge.as_ref().unwrap_or(&none);
+                chap(
+                    2,
+                    response.len(),
+                    [challenge.is_some().into(), 0],
+                    *sequence,
+                    &[&response[..], value].concat(),
+                    public,
+                )
+            }
+            Self::Success1 { hash_bytes, response } => chap(
+                3,
+                (*hash_bytes).into(),
+                [response.is_some().into(), 0],
+                0,
+                response.as_deref().unwrap_or_default(),
+                &[],
+            ),
+            Self::Success2 => chap(4, 0, [0; 2], 0, &[], &[]),
+            Self::Failure1(why) => common(0xF1, 1, *why as u8),
+            Self::Failure2(why) => common(0xF0, 1, *why as u8),
+        }
+    }
+}
+
+fn explained(number: u8) -> Failure {
+    use Failure::{Concatenation, Failed, Group, Hash, Message, Payload, Protocol};
+    [Protocol, Concatenation, Hash, Group, Payload, Message]
+        .into_iter()
+        .find(|why| *why as u8 == number)
+        .unwrap_or(Failed)
+}

@@ -1,0 +1,125 @@
+//! Both ends against each other, and against somebody between them. That they agree with Linux is shown in the guest.
+
+use proptest::prelude::*;
+
+use super::controller::Transaction;
+use super::group::Exchange;
+use super::message::Message;
+use super::*;
+
+const SECRETS: [&str; 3] = [
+    "DHHC-1:00:YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWF3F7HK:",
+    "DHHC-1:01:YmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmLUSf1H:",
+    "DHHC-1:02:Y2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2Nj4kEcRw==:",
+];
+
+fn terms(host: usize, controller: Option<usize>) -> Terms {
+    let secret = |which: usize| Secret::parse(SECRETS[which].as_bytes()).unwrap();
+    Terms {
+        hostnqn: "host".into(),
+        subnqn: "subsystem".into(),
+        host_secret: secret(host),
+        controller_secret: controller.map(secret),
+        algorithms: Algorithms { groups: vec![Group::Null], ..Algorithms::default() },
+    }
+}
+
+/// What the host makes of a transaction, and whether the controller lets it in. `wire` has each message, by its number.
+fn run(host: Terms, controller: Terms, mut wire: impl FnMut(usize, Vec<u8>) -> Vec<u8>) -> (Result<(), Failure>, bool) {
+    let mut controller = Transaction::new(controller);
+    controller.take(&wire(0, host::negotiate(&host, 7)));
+    let outcome = host::reply(host, 7, &wire(1, controller.give())).and_then(|(replied, reply)| {
+        controller.take(&wire(2, reply));
+        if let Some(last) = replied.conclude(&wire(3, controller.give()))? {
+            controller.take(&wire(4, last));
+        }
+        Ok(())
+    });
+    (outcome, controller.verdict() == Some(Ok(())))
+}
+
+fn intact(_: usize, bytes: Vec<u8>) -> Vec<u8> {
+    bytes
+}
+
+#[test]
+fn every_hash_and_group_one_way_and_both() {
+    for (group, hash) in Group::ALL.into_iter().zip(Hash::ALL.into_iter().cycle()) {
+        for back in [None, Some(2)] {
+            let host = Terms { algorithms: Algorithms { hashes: vec![hash], groups: vec![group] }, ..terms(1, back) };
+            let controller = Terms { algorithms: Algorithms::default(), ..terms(1, Some(2)) };
+            assert_eq!(run(host, controller, intact), (Ok(()), true), "{hash:?} {group:?}");
+        }
+    }
+}
+
+#[test]
+fn other_secrets_names_and_algorithms_fail() {
+    let only = |hashes, groups| Terms { algorithms: Algorithms { hashes, groups }, ..terms(0, Some(1)) };
+    for (controller, why) in [
+        (terms(2, Some(1)), Failure::Failed),
+        (terms(0, Some(2)), Failure::Failed),
+        (terms(0, None), Failure::Failed),
+        (Terms { subnqn: "another".into(), ..terms(0, Some(1)) }, Failure::Failed),
+        (only(vec![], vec![Group::Null]), Failure::Hash),
+        (only(vec![Hash::Sha256], vec![Group::Ffdhe2048]), Failure::Group),
+    ] {
+        assert_eq!(run(terms(0, Some(1)), controller, intact), (Err(why), false));
+    }
+}
+
+#[test]
+fn recorded_responses_and_missing_ones_convince_nobody() {
+    let mut recorded = Vec::new();
+    let record = |_, bytes: Vec<u8>| {
+        recorded.push(bytes.clone());
+        bytes
+    };
+    assert!(run(terms(0, Some(1)), terms(0, Some(1)), record).1);
+    let bare = Message::Success1 { hash_bytes: 64, response: None }.encode(7);
+    for (at, instead) in [(2, &recorded[2]), (2, &recorded[4]), (3, &recorded[3]), (3, &bare)] {
+        let (host, admitted) =
+            run(terms(0, Some(1)), terms(0, Some(1)), |n, bytes| if n == at { instead.clone() } else { bytes });
+        assert!(host.is_err() && !admitted, "{at}");
+    }
+}
+
+#[test]
+fn values_whose_powers_are_known_are_refused() {
+    let exchange = Exchange::new(Group::Ffdhe2048).unwrap();
+    let ending = |start: &[u8], last| exchange.shared(&[&start[..255], &[last]].concat()).is_ok();
+    assert_eq!([0, 1, 2].map(|last| ending(&[0; 256], last)), [false, false, true]);
+    assert_eq!([0xFD, 0xFE, 0xFF].map(|last| ending(&Group::Ffdhe2048.prime(), last)), [true, false, false]);
+    assert!(exchange.shared(&[]).is_err());
+}
+
+#[test]
+fn secrets_are_checked_and_never_shown() {
+    let parse = |text: &str| Secret::parse(text.as_bytes()).map(|secret| format!("{secret:?}"));
+    assert_eq!(parse(&format!("{}\n", SECRETS[0])).unwrap(), "Secret");
+    assert_eq!(parse(&SECRETS[0].replace(":00:", ":04:")), Err(SecretError::Form));
+    assert_eq!(parse(&SECRETS[0].replace(":Y", ":Z")), Err(SecretError::Checksum));
+    assert_eq!(parse("DHHC-1:00:AAAAAAAA:"), Err(SecretError::Length(2)));
+}
+
+proptest! {
+    #[test]
+    fn no_change_of_messages_makes_up_for_a_secret(
+        changes in proptest::collection::vec((0..5_usize, 0..20_usize, prop_oneof![0..6_u8, any::<u8>()]), 0..4),
+        cut in (0..15_usize, 0..200_usize),
+        host_knows: bool,
+    ) {
+        let wire = |number, mut bytes: Vec<u8>| {
+            for (_, at, value) in changes.iter().filter(|change| change.0 == number) {
+                let at = at % bytes.len();
+                bytes[at] = *value;
+            }
+            if cut.0 == number {
+                bytes.resize(cut.1, 0);
+            }
+            bytes
+        };
+        let (host, admitted) = run(terms(usize::from(host_knows), Some(0)), terms(1, Some(2)), wire);
+        prop_assert!(host.is_err() && (host_knows || !admitted));
+    }
+}
