@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use addax_engine::bdev::awaited;
 use addax_engine::bdev::registry::Entry;
 use addax_engine::bdev::{Bufs, Chan, IoOp};
-use addax_engine::raid::io;
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_hugepages::Buf;
@@ -62,7 +62,7 @@ pub async fn read_whole(core: &Core, entry: &Arc<Entry>, bytes: u64) -> Option<V
     let mut whole = Vec::new();
     for lba in (0..bytes / BLOCK_BYTES as u64).step_by(PART as usize) {
         let bufs = buffer(&vec![0; PART as usize * BLOCK_BYTES]);
-        let status = io::run(core, &chan, IoOp::Read, (lba, PART), bufs.clone()).await;
+        let status = awaited::run(core, &chan, IoOp::Read, (lba, PART), bufs.clone()).await;
         if !status.is_success() {
             chan.close(core);
             return None;
@@ -218,7 +218,7 @@ impl Hosts {
                 self.write(core, chan, range).await;
             }
             _ => {
-                let status = io::run(core, chan, IoOp::Flush, (0, 0), Bufs::new()).await;
+                let status = awaited::run(core, chan, IoOp::Flush, (0, 0), Bufs::new()).await;
                 self.errors.set(self.errors.get() + u64::from(!status.is_success()));
             }
         }
@@ -230,7 +230,7 @@ impl Hosts {
         range.clone().for_each(|block| self.history.borrow_mut().write_begins(block, value, value));
         let count = range.end - range.start;
         let bytes = value.to_le_bytes().repeat(count as usize * BLOCK_BYTES / 8);
-        let status = io::run(core, chan, IoOp::Write { fua: false }, (range.start, count), buffer(&bytes)).await;
+        let status = awaited::run(core, chan, IoOp::Write { fua: false }, (range.start, count), buffer(&bytes)).await;
         if status.is_success() {
             let end = self.now();
             range.clone().for_each(|block| self.history.borrow_mut().write_ends(block, value, end));
@@ -244,7 +244,7 @@ impl Hosts {
     async fn read(&self, core: &Core, chan: &Chan, range: std::ops::Range<u64>) -> bool {
         let (start, count) = (self.now(), range.end - range.start);
         let bufs = buffer(&vec![0xEE; count as usize * BLOCK_BYTES]);
-        let status = io::run(core, chan, IoOp::Read, (range.start, count), bufs.clone()).await;
+        let status = awaited::run(core, chan, IoOp::Read, (range.start, count), bufs.clone()).await;
         if !status.is_success() {
             self.errors.set(self.errors.get() + 1);
             return false;

@@ -14,6 +14,7 @@
 //! *When things fail.* Errors are NVMe statuses: what a remote drive says passes through unchanged. A device that has no
 //! room now queues (bounded by the queue depths above it); it never refuses for lack of memory.
 
+pub mod awaited;
 pub mod crypto;
 pub mod delay;
 pub mod error;

@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use super::device::LegChans;
 use super::{drop_leg, refuse};
 use crate::app::App;
+use crate::bdev::awaited;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Entry};
 use crate::bdev::{BdevError, BdevInfo, IoOp};
 use crate::raid::io;
@@ -186,7 +187,7 @@ async fn read_here(core: &Core, entry: &Entry, block: u64, blocks: u32) -> Resul
     let mut data = vec![0; blocks as usize * META_BLOCK_BYTES];
     let into = Buf::alloc_unpooled(data.len()).into_slice();
     let range = (block * per_block, u64::from(blocks) * per_block);
-    let status = io::run(core, &chan, IoOp::Read, range, smallvec::smallvec![into.clone()]).await;
+    let status = awaited::run(core, &chan, IoOp::Read, range, smallvec::smallvec![into.clone()]).await;
     chan.close(core);
     if !status.is_success() {
         tracing::warn!(bdev = entry.bdev.info().name, ?status, "the meta area cannot be read");

@@ -1,54 +1,25 @@
-//! I/O that a control sequence waits for, and superblocks on members.
+//! Superblocks on members.
 //!
-//! *What it is.* One `async` call per I/O; and reading, writing and clearing what lies at the start of a member. The
+//! *What it is.* Reading, writing and clearing what lies at the start of a member. The
 //! control core carries no I/O: [`load`] and [`store`] work on a data core.
 //!
 //! *Invariants.* A stored superblock is followed by a flush: what it records may be relied on once the call returns.
 //!
 //! *When things fail.* A device that cannot be read is told apart from one without a superblock.
 
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::Buf;
 use blobstore_format::raid::{HEADER, RaidError, RaidSuperblock};
-use futures::channel::oneshot;
-use nvme_wire::Status;
 
+use crate::bdev::awaited::run;
 use crate::bdev::registry::Entry;
-use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus};
+use crate::bdev::{Bufs, Chan, IoOp, IoStatus};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{Core, CoreId};
 
 /// Longest wait for a superblock to be read or written.
 const DEADLINE_NS: Nanos = 60 * NANOS_PER_S;
-
-/// Resolves a future with the status of one I/O.
-pub struct Once(RefCell<Option<oneshot::Sender<IoStatus>>>);
-
-impl Once {
-    /// A sink, and what resolves when it is told.
-    pub fn new() -> (Rc<Self>, oneshot::Receiver<IoStatus>) {
-        let (sender, receiver) = oneshot::channel();
-        (Rc::new(Self(RefCell::new(Some(sender)))), receiver)
-    }
-}
-
-impl IoSink for Once {
-    fn io_done(self: Rc<Self>, _core: &Core, _tag: u64, status: IoStatus) {
-        if let Some(sender) = self.0.borrow_mut().take() {
-            let _ = sender.send(status);
-        }
-    }
-}
-
-/// One I/O on a channel.
-pub async fn run(core: &Core, chan: &Chan, op: IoOp, (lba, blocks): (u64, u64), bufs: Bufs) -> IoStatus {
-    let (sink, done) = Once::new();
-    chan.submit(core, Io::new(op, lba, blocks, bufs, sink, 0));
-    done.await.unwrap_or(Status::INTERNAL_ERROR)
-}
 
 /// The core that control sequences do their I/O on.
 #[must_use]

@@ -22,8 +22,9 @@ use futures::channel::oneshot;
 use super::control::{Raid, Raids};
 use super::core_raid::{CoreRaid, Verdict, apply_everywhere};
 use super::examine;
-use super::io::{self, Once};
+use super::io;
 use super::shared::{Held, MemberId, Shared, next_number};
+use crate::bdev::awaited::{self, Once};
 use crate::bdev::{Bufs, Io, IoOp, IoStatus};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
@@ -171,7 +172,7 @@ async fn flush_target(raid: &Raid, process: &Process) -> Result<(), i32> {
         let core = core.clone();
         async move {
             let chan = member.entry.open(&core).map_err(|e| e.errno())?;
-            let status = io::run(&core, &chan, IoOp::Flush, (0, 0), Bufs::new()).await;
+            let status = awaited::run(&core, &chan, IoOp::Flush, (0, 0), Bufs::new()).await;
             chan.close(&core);
             if status.is_success() { Ok(()) } else { Err(libc::EIO) }
         }
