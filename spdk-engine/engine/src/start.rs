@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread;
 
 use addax_hugepages::BufPool;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::app::{App, Options};
 use crate::reactor::idle::Policy;
@@ -30,6 +31,11 @@ pub struct StartConfig {
 /// # Errors
 /// When a core's io_uring cannot be made.
 pub fn run(config: StartConfig, init: impl FnOnce(App) + 'static) -> std::io::Result<()> {
+    // The usual limit of 1024 is less than the connections that strangers may hold.
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, most, most) {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
     let driver = Box::new(UringDriver::new()?);
     let (mut control, control_peer) = Reactor::new(CONTROL, driver, config.pool.clone(), Policy::SLEEP);
     let mut peers = vec![control_peer];

@@ -168,7 +168,8 @@ impl Conn {
         self.owner.borrow().clone()
     }
 
-    fn lost(self: &Rc<Self>, core: &Core) {
+    /// Ends the connection as if the peer had; from the loop.
+    pub fn lost(self: &Rc<Self>, core: &Core) {
         let owner = self.owner.borrow_mut().take();
         if let Some(owner) = owner {
             owner.lost(core, self);

@@ -41,6 +41,8 @@ const DUPLICATE_RETRY_NS: Nanos = NANOS_PER_MS;
 
 /// Owner of a connection without a controller.
 pub struct Greeter {
+    /// Among the target's connections without a controller.
+    number: u64,
     target: Weak<Target>,
     listen: Address,
     deadline: Cell<Option<TimerId>>,
@@ -54,7 +56,9 @@ impl Greeter {
     pub fn start(core: &Core, target: &Rc<Target>, listen: Address, stream: Box<dyn Stream>) {
         let Some(options) = target.transport() else { return };
         let conn = Conn::new(stream, Session::new(options.limits(), core.pool().clone()));
+        conn.session().set_stranger(true);
         let greeter = Rc::new(Self {
+            number: target.greet(&conn),
             target: Rc::downgrade(target),
             listen,
             deadline: Cell::new(None),
@@ -69,7 +73,6 @@ impl Greeter {
             }
         };
         greeter.deadline.set(Some(core.after(CONNECT_NS, Rc::new(expire))));
-        target.count_unassociated(1);
         conn.start(core, greeter);
     }
 
@@ -82,7 +85,7 @@ impl Greeter {
             core.cancel(timer);
         }
         if let Some(target) = self.target.upgrade() {
-            target.count_unassociated(-1);
+            target.greeted(self.number);
         }
     }
 

@@ -17,6 +17,7 @@ use nvme_wire::features::AsyncEvent;
 use serde_json::Value;
 
 use super::address::Address;
+use super::conn::Conn;
 use super::connect::Greeter;
 use super::log_limit::LogLimit;
 use super::options::TransportOptions;
@@ -30,6 +31,8 @@ use crate::reactor::{Core, CoreId, OnReady, WatchId};
 
 /// Connections that may be without a controller at once.
 pub const UNASSOCIATED_MAX: usize = 1024;
+/// From what age such a connection makes way for a new one.
+const MAKES_WAY_NS: Nanos = 1000 * NANOS_PER_MS;
 /// Connections accepted per readiness event.
 const ACCEPTS_MAX: usize = 16;
 /// When to accept again after an error.
@@ -68,7 +71,9 @@ pub struct Target {
     max_subsystems: Cell<Option<u32>>,
     retry_delays: Cell<[u16; 3]>,
     config: RefCell<Option<Value>>,
-    stats: Cell<AdminStats>,
+    admin_qpairs: Cell<u64>,
+    /// Connections without a controller and when they came, oldest first.
+    unassociated: RefCell<BTreeMap<u64, (Nanos, Weak<Conn>)>>,
     /// Bounds what refused hosts write to the log.
     pub refusals: LogLimit,
 }
@@ -117,7 +122,8 @@ impl Target {
             max_subsystems: Cell::new(None),
             retry_delays: Cell::new([0; 3]),
             config: RefCell::new(None),
-            stats: Cell::default(),
+            admin_qpairs: Cell::new(0),
+            unassociated: RefCell::default(),
             refusals: LogLimit::default(),
         }))
     }
@@ -387,21 +393,35 @@ impl Target {
     // Counters.
 
     pub fn stats(&self) -> AdminStats {
-        self.stats.get()
+        AdminStats { admin_qpairs: self.admin_qpairs.get(), unassociated: self.unassociated.borrow().len() }
     }
 
     /// An admin queue was connected.
     pub fn count_admin_queue(&self) {
-        let mut stats = self.stats.get();
-        stats.admin_qpairs += 1;
-        self.stats.set(stats);
+        self.admin_qpairs.set(self.admin_qpairs.get() + 1);
     }
 
-    /// A connection without a controller came (1) or went (-1).
-    pub fn count_unassociated(&self, change: isize) {
-        let mut stats = self.stats.get();
-        stats.unassociated = stats.unassociated.saturating_add_signed(change);
-        self.stats.set(stats);
+    /// A connection without a controller has come; its number for [`Self::greeted`].
+    pub fn greet(&self, conn: &Rc<Conn>) -> u64 {
+        let number = self.next_id();
+        self.unassociated.borrow_mut().insert(number, (self.core.now(), Rc::downgrade(conn)));
+        number
+    }
+
+    /// The connection has a controller now, or has ended.
+    pub fn greeted(&self, number: u64) {
+        self.unassociated.borrow_mut().remove(&number);
+    }
+
+    /// Whether one more connection can be taken. The oldest makes way if it has had its time, or idle ones would lock all hosts out.
+    fn make_room(&self) -> bool {
+        let is_full = || self.unassociated.borrow().len() >= UNASSOCIATED_MAX;
+        let oldest = self.unassociated.borrow().values().next().cloned();
+        let due = oldest.filter(|(came, _)| is_full() && self.core.now() >= came + MAKES_WAY_NS);
+        if let Some(conn) = due.and_then(|(_, conn)| conn.upgrade()) {
+            conn.lost(&self.core);
+        }
+        !is_full()
     }
 
     /// Hosts of a subsystem, oldest first, as configuration replays them.
@@ -437,9 +457,10 @@ impl ListenSocket {
                 None => return,
             };
             match accepted {
-                Ok(stream) if target.stats().unassociated >= UNASSOCIATED_MAX => {
-                    tracing::warn!(peer = ?stream.peer_addr().ok(), "too many connections without a controller");
-                    drop(stream);
+                Ok(stream) if !target.make_room() => {
+                    if let Some(left_out) = target.refusals.allow(core.now()) {
+                        tracing::warn!(peer = ?stream.peer_addr().ok(), left_out, "too many connections without a controller");
+                    }
                 }
                 Ok(stream) => Greeter::start(core, &target, self.address, stream),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,

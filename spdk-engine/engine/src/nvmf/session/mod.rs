@@ -24,7 +24,7 @@ mod tx;
 
 use std::collections::VecDeque;
 
-use addax_hugepages::{BufPool, BufSlice};
+use addax_hugepages::{Buf, BufPool, BufSlice};
 use nvme_wire::command::{Direction, opcode};
 use nvme_wire::pdu::{C2hData, DIGEST_SIZE, DataDigest, Fes, H2cData, MAX_HEADER_SIZE, R2t};
 use nvme_wire::{Cqe, Decoded, Layout, Link, Pdu, Role, Sgl, Sqe, Status, TermError};
@@ -42,6 +42,10 @@ const DIRECT_BYTES_MIN: u32 = 4096;
 const CAPSULE_BYTES_MAX: usize = MAX_HEADER_SIZE + 4 + 128 + (8 << 10) + 4;
 /// Bytes received at once while data that an R2T asked for is on its way.
 const INPUT_BESIDE_DATA: usize = 1 << 10;
+
+/// Commands that a peer may send before it is let in, and the bytes of each.
+const STRANGER_COMMANDS: u8 = 32;
+const STRANGER_BYTES: u32 = 4096;
 
 /// What the transport allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,6 +163,8 @@ pub struct Session {
     fault: Option<Fault>,
     /// Answers are dropped: nobody is to hear them.
     muted: bool,
+    /// Commands left to a peer that was not let in yet.
+    stranger: Option<u8>,
     queue: Queue,
     flow_control: bool,
     sq_size: u16,
@@ -183,6 +189,7 @@ impl Session {
             ready: VecDeque::new(),
             fault: None,
             muted: false,
+            stranger: None,
             queue: Queue::None,
             flow_control: true,
             sq_size: limits.depth,
@@ -207,12 +214,18 @@ impl Session {
             ready: VecDeque::new(),
             fault: Some(Fault::Broken(Reason::Stopped)),
             muted: true,
+            stranger: None,
             queue: Queue::None,
             flow_control: true,
             sq_size: self.sq_size,
             sq_head: self.sq_head,
         };
         std::mem::replace(self, husk)
+    }
+
+    /// A stranger may send a few small commands, and gets no buffer of the pool: those are for hosts that were let in.
+    pub fn set_stranger(&mut self, is: bool) {
+        self.stranger = is.then_some(STRANGER_COMMANDS);
     }
 
     /// Why no more commands are taken, if so.
@@ -372,6 +385,11 @@ impl Session {
     }
 
     fn take_command(&mut self, sqe: &Sqe, layout: &Layout) -> Result<(), TermError> {
+        match &mut self.stranger {
+            None => {}
+            Some(0) => return Err(TermError::sequence()),
+            Some(left) => *left -= 1,
+        }
         let Some(index) = self.slots.take(sqe) else {
             self.fault = Some(Fault::Broken(Reason::Overrun));
             return Ok(());
@@ -398,6 +416,10 @@ impl Session {
                 self.take_in_capsule(index, layout);
                 Ok(())
             }
+            Sgl::Transport { length: length @ 1.. } if self.stranger.is_some() && moves_data => {
+                self.take_from_stranger(index, length);
+                Ok(())
+            }
             Sgl::Transport { length: 1.. } if moves_data => {
                 self.slots.get_mut(index).stage = Stage::Starved;
                 self.starved.push_back(index);
@@ -409,6 +431,15 @@ impl Session {
                 Ok(())
             }
         }
+    }
+
+    #[cold]
+    fn take_from_stranger(&mut self, index: u16, length: u32) {
+        if length > STRANGER_BYTES {
+            return self.complete(index, Status::COMMAND_SEQUENCE_ERROR.into());
+        }
+        self.slots.get_mut(index).data = Some(Buf::alloc_unpooled(length as usize).into_slice());
+        self.has_buffer(index);
     }
 
     fn take_in_capsule(&mut self, index: u16, layout: &Layout) {
@@ -526,20 +557,24 @@ impl Session {
             self.starved.pop_front();
             any = true;
             self.slots.give(index, buf.into_slice());
-            let len = len as u32;
-            let slot = self.slots.get_mut(index);
-            if slot.direction == Direction::ControllerToHost {
-                slot.stage = Stage::Executing;
-                self.make_ready(index);
-                continue;
-            }
-            slot.stage = Stage::Receiving;
-            self.receiving += 1;
-            let r2t = R2t { cid: slot.sqe.cid.get(), ttag: index + 1, r2to: 0, r2tl: len };
-            let header = self.link.encode(&Pdu::R2t(r2t), 0);
-            self.output.push_bytes(&header);
+            self.has_buffer(index);
         }
         any
+    }
+
+    /// The command can be executed, or its data asked for.
+    #[inline]
+    fn has_buffer(&mut self, index: u16) {
+        let slot = self.slots.get_mut(index);
+        if slot.direction == Direction::ControllerToHost {
+            slot.stage = Stage::Executing;
+            return self.make_ready(index);
+        }
+        slot.stage = Stage::Receiving;
+        self.receiving += 1;
+        let r2t = R2t { cid: slot.sqe.cid.get(), ttag: index + 1, r2to: 0, r2tl: slot.len };
+        let header = self.link.encode(&Pdu::R2t(r2t), 0);
+        self.output.push_bytes(&header);
     }
 
     fn terminate(&mut self, error: TermError) {
@@ -593,6 +628,7 @@ impl Session {
     /// Answers a Connect: the connection becomes a queue of `sqsize` + 1 entries.
     pub fn complete_connect(&mut self, index: u16, admin: bool, sqsize: u16, flow_control: bool, dw0: u32) {
         self.queue = if admin { Queue::Admin } else { Queue::Io };
+        self.set_stranger(nvme_wire::fabrics::ConnectResponse::from_dw0(dw0).auth_required);
         self.flow_control = flow_control;
         self.sq_size = sqsize.saturating_add(1);
         self.sq_head %= self.sq_size;

@@ -41,7 +41,7 @@ impl Queue {
     }
 
     /// The next PDU and its data; `None` when the target has closed.
-    fn pdu(&mut self) -> Option<(Pdu, Vec<u8>)> {
+    pub fn pdu(&mut self) -> Option<(Pdu, Vec<u8>)> {
         loop {
             if let Decoded::Header(pdu, layout) = self.link.decode(&self.inbox).unwrap()
                 && self.inbox.len() >= layout.plen as usize

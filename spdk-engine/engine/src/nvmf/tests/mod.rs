@@ -6,3 +6,4 @@ mod fences;
 mod hash;
 mod host;
 mod io;
+mod strangers;

@@ -1,0 +1,48 @@
+//! Peers that were not let in cost little, and keep nobody out.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use nvme_wire::command::BlockRange;
+use nvme_wire::{IoCommand, Pdu, Sgl, Status};
+
+use super::engine::{Engine, PATIENCE};
+use super::host::{Controller, Queue};
+use crate::nvmf::target::{UNASSOCIATED_MAX, target};
+
+#[test]
+fn data_that_is_announced_and_never_sent_holds_no_buffer() {
+    let engine = Engine::with_namespace();
+    let free = || engine.on_control(|app| [4096, 128 << 10].map(|bytes| app.core().pool().free(bytes)));
+    let mut stranger = Queue::open(engine.addr, false);
+    let before = free();
+    let mut announce = |bytes| {
+        stranger.send(IoCommand::Write(BlockRange::new(0, 1)).to_sqe(0, 1, Sgl::transport(bytes)), &[]);
+        stranger.pdu().unwrap().0
+    };
+    for _ in 0..16 {
+        assert!(matches!(announce(4096), Pdu::R2t(_)));
+        assert!(matches!(announce(128 << 10), Pdu::CapsuleResp(cqe) if cqe.status() == Status::COMMAND_SEQUENCE_ERROR));
+    }
+    assert_eq!(free(), before);
+    assert!(matches!(announce(512), Pdu::C2hTermReq(_)), "one command too many");
+}
+
+#[test]
+fn half_open_connections_make_way_for_a_host() {
+    let engine = Engine::with_namespace();
+    let held = || engine.on_control(|app| target(app).stats().unassociated);
+    let open = |_| {
+        let mut stream = TcpStream::connect(engine.addr).unwrap();
+        let _ = stream.write_all(&[0]);
+        assert!(held() <= UNASSOCIATED_MAX);
+        stream
+    };
+    let mut idle: Vec<TcpStream> = (0..UNASSOCIATED_MAX + 50).map(open).collect();
+    std::thread::sleep(Duration::from_millis(1100));
+    let controller = Controller::connect(engine.addr);
+    assert_eq!(controller.io_queue(1).io(IoCommand::Flush, 0, &[]).0.status(), Status::SUCCESS);
+    idle[0].set_read_timeout(Some(PATIENCE)).unwrap();
+    assert_eq!(idle[0].read(&mut [0]).unwrap(), 0);
+}
