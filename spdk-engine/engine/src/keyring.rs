@@ -1,6 +1,6 @@
 //! The keyring: names for keys that lie in files.
 //!
-//! *Invariants.* The bytes of a key are read when they are needed, and held no longer than that. A file that others than
+//! *Invariants.* The bytes of a key are read when it is put to use, and held no longer than that use. A file that others than
 //! its owner, who runs this process, may touch is refused: when it is added and again when it is read.
 //!
 //! *When things fail.* Errors are SPDK's errnos.
@@ -10,6 +10,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use nvme_auth::{Algorithms, Secret, Terms};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -116,6 +117,37 @@ fn get(app: &App) -> Value {
             "path": key.path.display().to_string() })
     });
     shown.collect()
+}
+
+/// The terms of DH-HMAC-CHAP between a host and a subsystem, by the names of the host's and the controller's key; none without keys.
+///
+/// # Errors
+/// Invalid parameters, with the field and what is wrong with it.
+pub fn dhchap_terms(
+    app: &App,
+    (hostnqn, subnqn): (&str, &str),
+    keys: (Option<&str>, Option<&str>),
+    algorithms: Algorithms,
+) -> Result<Option<Terms>, RpcError> {
+    const SECRET_BYTES_MAX: usize = 256;
+    let refuse =
+        |field, name, why: &str| RpcError::invalid_params(format!("Invalid parameters: {field} {name:?}: {why}"));
+    let secret = |field, name| {
+        let text =
+            read(app, name, SECRET_BYTES_MAX).map_err(|errno| refuse(field, name, &RpcError::errno(errno).message))?;
+        Secret::parse(&text).map_err(|error| refuse(field, name, &error.to_string()))
+    };
+    match keys {
+        (None, None) => Ok(None),
+        (None, Some(name)) => Err(refuse("dhchap_ctrlr_key", name, "allowed only with a dhchap_key")),
+        (Some(host), controller) => Ok(Some(Terms {
+            hostnqn: hostnqn.to_owned(),
+            subnqn: subnqn.to_owned(),
+            host_secret: secret("dhchap_key", host)?,
+            controller_secret: controller.map(|name| secret("dhchap_ctrlr_key", name)).transpose()?,
+            algorithms,
+        })),
+    }
 }
 
 /// The bytes of a key.

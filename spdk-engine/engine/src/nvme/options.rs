@@ -46,8 +46,8 @@ pub struct Options {
     pub allow_accel_sequence: bool,
     pub rdma_max_cq_size: u32,
     pub rdma_cm_event_timeout_ms: u16,
-    pub dhchap_digests: Vec<String>,
-    pub dhchap_dhgroups: Vec<String>,
+    pub dhchap_digests: Vec<nvme_auth::Hash>,
+    pub dhchap_dhgroups: Vec<nvme_auth::Group>,
     pub rdma_umr_per_io: bool,
     pub tcp_connect_timeout_ms: u32,
     pub enable_flush: bool,
@@ -66,7 +66,6 @@ pub enum TimeoutAction {
 
 impl Default for Options {
     fn default() -> Self {
-        let words = |list: &[&str]| list.iter().map(|w| (*w).to_owned()).collect();
         Self {
             action_on_timeout: TimeoutAction::None,
             timeout_us: 0,
@@ -95,8 +94,8 @@ impl Default for Options {
             allow_accel_sequence: false,
             rdma_max_cq_size: 0,
             rdma_cm_event_timeout_ms: 0,
-            dhchap_digests: words(&["sha256", "sha384", "sha512"]),
-            dhchap_dhgroups: words(&["null", "ffdhe2048", "ffdhe3072", "ffdhe4096", "ffdhe6144", "ffdhe8192"]),
+            dhchap_digests: nvme_auth::Hash::ALL.into(),
+            dhchap_dhgroups: nvme_auth::Group::ALL.into(),
             rdma_umr_per_io: false,
             tcp_connect_timeout_ms: 0,
             enable_flush: false,
@@ -288,7 +287,13 @@ impl Attach {
             "max_bdevs": self.max_bdevs,
             "disable_sq_flow_control": self.disable_sq_flow_control,
         });
-        let texts = [("hostnqn", &self.hostnqn), ("hostaddr", &self.hostaddr), ("hostsvcid", &self.hostsvcid)];
+        let texts = [
+            ("hostnqn", &self.hostnqn),
+            ("hostaddr", &self.hostaddr),
+            ("hostsvcid", &self.hostsvcid),
+            ("dhchap_key", &self.dhchap_key),
+            ("dhchap_ctrlr_key", &self.dhchap_ctrlr_key),
+        ];
         for (name, text) in texts {
             if let Some(text) = text {
                 config[name] = json!(text);

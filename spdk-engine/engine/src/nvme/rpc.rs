@@ -138,13 +138,17 @@ fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
     if !(1..=IO_QUEUES_MAX).contains(&request.num_io_queues) {
         return Err(invalid(format!("num_io_queues {}: 1 to {IO_QUEUES_MAX} is allowed", request.num_io_queues)));
     }
-    if request.psk.is_some() || request.dhchap_key.is_some() || request.dhchap_ctrlr_key.is_some() {
+    if request.psk.is_some() {
         return Err(RpcError::errno(libc::ENOTSUP));
     }
     let timeouts = request.timeouts(&options)?;
     // Hosts of different names are different hosts to a target, and so are different processes.
     let hostid = Uuid::new_v5(&app.instance(), hostnqn.as_bytes()).into_bytes();
+    let keys = (request.dhchap_key.as_deref(), request.dhchap_ctrlr_key.as_deref());
+    let algorithms =
+        nvme_auth::Algorithms { hashes: options.dhchap_digests.clone(), groups: options.dhchap_dhgroups.clone() };
     let params = ControllerParams {
+        dhchap: crate::keyring::dhchap_terms(app, (&hostnqn, &subnqn), keys, algorithms)?,
         address,
         from,
         subnqn: subnqn.clone(),

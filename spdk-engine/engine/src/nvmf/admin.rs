@@ -10,6 +10,7 @@ use nvme_wire::command::{Direction, Fuse, opcode};
 use nvme_wire::fabrics::{FabricsCommand, PropertySize};
 use nvme_wire::{Sqe, Status};
 
+use super::connect::settle_older;
 use super::controller::Controller;
 use super::session::Completion;
 use super::{features, identify, logs, poll_group};
@@ -38,6 +39,12 @@ pub fn execute(controller: &Rc<Controller>, core: &Core, slot: u16) {
         let session = controller.conn().session();
         (*session.sqe(slot), session.data(slot).cloned())
     };
+    if controller.gate.stops(&sqe) {
+        let (proven, there) = (Rc::clone(controller), core.clone());
+        let ready =
+            async move { settle_older(&there, &proven.subsystem, proven.host(), proven.hostid()).await.is_ok() };
+        return controller.gate.answer(core, slot, ready);
+    }
     let to_host = sqe.direction() == Direction::ControllerToHost;
     if to_host && let Some(data) = &data {
         data.fill(0);
@@ -106,7 +113,7 @@ fn fabrics(controller: &Rc<Controller>, core: &Core, sqe: &Sqe) -> Result<Answer
             controller.set_property(core, offset, size == PropertySize::Eight, value)?;
             Ok(Answer::Done(Completion::dw0(0)))
         }
-        // A second Connect, Disconnect, and authentication that was not asked for.
+        // A second Connect, and Disconnect.
         _ => Err(Status::INVALID_OPCODE),
     }
 }

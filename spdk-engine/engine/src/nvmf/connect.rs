@@ -34,6 +34,8 @@ use crate::reactor::timer::TimerId;
 pub const CONNECT_NS: Nanos = 10_000 * NANOS_PER_MS;
 /// How long a Connect waits for what older connections of the host still execute.
 const SETTLE_NS: Nanos = 8_000 * NANOS_PER_MS;
+/// Controllers of one host of a subsystem that may wait for its proof.
+const UNPROVEN_MAX: usize = 16;
 /// How host names of engines begin.
 const ENGINE_HOST_PREFIX: &str = "nqn.2026-11.io.addax:engine:";
 /// After what time a queue number that is in use is looked at again.
@@ -119,7 +121,10 @@ impl Greeter {
         let target = self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?;
         let subsystem = admit(&target, self.listen, request)?;
         if request.command.qid == 0 {
-            settle_older(core, &subsystem, request).await?;
+            // A name alone must not end or hold up the sessions of a host that has a key: that follows its proof.
+            if subsystem.keys_of(&request.host).and_then(|keys| keys.terms()).is_none() {
+                settle_older(core, &subsystem, &request.host, request.data.hostid).await?;
+            }
             // Things may have changed meanwhile.
             let subsystem = admit(&target, self.listen, request)?;
             return self.connect_admin(core, &target, &subsystem, conn, slot, request);
@@ -149,6 +154,11 @@ impl Greeter {
         if request.data.cntlid != CNTLID_DYNAMIC {
             return Err(invalid(ConnectError::CNTLID));
         }
+        if subsystem.controllers().iter().filter(|c| !c.gate.is_open() && c.host() == &*request.host).count()
+            >= UNPROVEN_MAX
+        {
+            return Err(Status::CONNECT_CONTROLLER_BUSY.into());
+        }
         let cntlid = subsystem.next_cntlid().ok_or(Status::INTERNAL_ERROR)?;
         let listener = subsystem.listener(self.listen);
         let ana =
@@ -166,8 +176,9 @@ impl Greeter {
         subsystem.insert_controller(Rc::clone(&controller));
         self.leave(core);
         target.count_admin_queue();
+        let auth_required = !controller.gate.is_open();
         conn.set_owner(controller);
-        let dw0 = ConnectResponse { cntlid, ..Default::default() }.dw0();
+        let dw0 = ConnectResponse { cntlid, auth_required, ..Default::default() }.dw0();
         let flow_control = !request.command.disables_flow_control();
         conn.session().complete_connect(slot, true, request.command.sqsize, flow_control, dw0);
         conn.queue_flush(core);
@@ -209,6 +220,7 @@ impl Greeter {
         let adoption = Adoption {
             key: queue.key,
             subsystem: subsystem.id,
+            keys: subsystem.keys_of(&request.host).unwrap_or_default(),
             namespaces: subsystem.namespace_uses(),
             ana: subsystem.config.ana_reporting.then(|| Arc::clone(controller.ana())),
             stream,
@@ -311,15 +323,20 @@ fn check_sqsize(request: &Request, depth: u16) -> Result<(), Completion> {
 }
 
 /// Waits until everything has completed that older connections of the same host to the subsystem had brought in.
-async fn settle_older(core: &Core, subsystem: &Subsystem, request: &Request) -> Result<(), Completion> {
-    if request.host.starts_with(ENGINE_HOST_PREFIX) {
+pub(super) async fn settle_older(
+    core: &Core,
+    subsystem: &Subsystem,
+    host: &str,
+    hostid: [u8; 16],
+) -> Result<(), Completion> {
+    if host.starts_with(ENGINE_HOST_PREFIX) {
         // An engine has one session per replica (rule 13): what its older ones still have on the way, in the network too,
         // must not arrive after a write of the new one.
-        let same = |c: &Controller| c.host() == &*request.host;
+        let same = |c: &Controller| c.host() == host && (c.gate.is_open() || !c.queues().is_empty());
         let ended = subsystem.end_controllers(core, SETTLE_NS, same).await;
         return ended.map_err(|_| Status::CONNECT_CONTROLLER_BUSY.into());
     }
-    let same_host = |c: &Rc<Controller>| c.host() == &*request.host && c.hostid() == request.data.hostid;
+    let same_host = |c: &Rc<Controller>| c.host() == host && c.hostid() == hostid;
     let older: Vec<Rc<Controller>> = subsystem.controllers().into_iter().filter(same_host).collect();
     let settle = |queue: QueueRef| core.call_async(queue.core, move |core| poll_group::settle(core, queue.key));
     let waits: Vec<_> = older.iter().flat_map(|c| c.queues()).map(|(_, queue)| settle(queue)).collect();

@@ -20,6 +20,7 @@ use nvme_wire::property::{Capabilities, Configuration, ControllerStatus, Shutdow
 use super::address::Address;
 use super::admin;
 use super::ana::AnaStates;
+use super::auth::Gate;
 use super::conn::{Conn, Owner};
 use super::events::Events;
 use super::features::Features;
@@ -57,6 +58,7 @@ pub struct Controller {
     pub options: TransportOptions,
     association: Association,
     conn: Rc<Conn>,
+    pub gate: Rc<Gate>,
     pub features: Features,
     pub events: Events,
     cc: Cell<Configuration>,
@@ -99,6 +101,7 @@ impl Controller {
             Events::for_io(subsystem.config.ana_reporting)
         };
         let controller = Rc::new(Self {
+            gate: Gate::new(core, &conn, subsystem.keys_of(&association.host).unwrap_or_default()),
             features: Features::new(association.hostid),
             events,
             target,

@@ -16,6 +16,9 @@ use crate::reactor::Core;
 /// Starts the command in `slot`.
 pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16) {
     let sqe = *queue.conn.session().sqe(slot);
+    if queue.gate.stops(&sqe) {
+        return queue.gate.answer(core, slot, async { true });
+    }
     let namespace = match check(queue, &sqe) {
         Ok(namespace) => namespace,
         Err(status) => return queue.refuse(core, slot, status),

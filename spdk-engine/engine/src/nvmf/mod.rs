@@ -7,6 +7,7 @@
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`], [`events`], [`discovery`] | admin queues | control |
 //! | [`poll_group`], [`io`] | I/O queues | data |
 //! | [`session`] | the PDU state machine, without I/O | both |
+//! | [`auth`] | DH-HMAC-CHAP on every queue | both |
 //! | [`conn`] | a socket and its session | both |
 //! | [`queues`], [`ana`], [`wait`], [`log_limit`] | what both sides share | both |
 //! | [`rpc`] | `nvmf_*` methods, saved configuration | control |
@@ -24,6 +25,7 @@
 pub mod address;
 pub mod admin;
 pub mod ana;
+pub mod auth;
 pub mod conn;
 pub mod connect;
 pub mod controller;

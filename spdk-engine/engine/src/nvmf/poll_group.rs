@@ -21,6 +21,7 @@ use futures::channel::oneshot;
 use nvme_wire::Status;
 
 use super::ana::AnaStates;
+use super::auth::{Gate, HostKeys};
 use super::conn::{Conn, Owner};
 use super::io;
 use super::queues::{self, QueueKey};
@@ -48,6 +49,7 @@ pub struct NamespaceUse {
 pub struct Adoption {
     pub key: QueueKey,
     pub subsystem: u64,
+    pub keys: HostKeys,
     pub namespaces: Vec<NamespaceUse>,
     pub ana: Option<Arc<AnaStates>>,
     pub stream: Box<dyn Stream>,
@@ -132,6 +134,7 @@ pub fn adopt(core: &Core, adoption: Adoption) {
     let conn = Conn::new(adoption.stream, adoption.session);
     let queue = Rc::new(IoQueue {
         key: adoption.key,
+        gate: Gate::new(core, &conn, adoption.keys),
         conn: Rc::clone(&conn),
         table,
         ana: adoption.ana,
@@ -146,7 +149,12 @@ pub fn adopt(core: &Core, adoption: Adoption) {
     stats.io_qpairs += 1;
     group.stats.set(stats);
     let (sqsize, flow_control) = (adoption.sqsize, adoption.flow_control);
-    let dw0 = nvme_wire::fabrics::ConnectResponse { cntlid: adoption.cntlid, ..Default::default() }.dw0();
+    let dw0 = nvme_wire::fabrics::ConnectResponse {
+        cntlid: adoption.cntlid,
+        auth_required: !queue.gate.is_open(),
+        ..Default::default()
+    }
+    .dw0();
     conn.session().complete_connect(adoption.connect, false, sqsize, flow_control, dw0);
     conn.queue_flush(core);
     conn.start(core, queue);
@@ -252,6 +260,7 @@ struct Settling {
 pub struct IoQueue {
     key: QueueKey,
     pub conn: Rc<Conn>,
+    pub gate: Rc<Gate>,
     pub table: Rc<NamespaceTable>,
     pub ana: Option<Arc<AnaStates>>,
     group: Rc<PollGroup>,

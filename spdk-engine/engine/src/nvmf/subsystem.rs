@@ -21,6 +21,7 @@ use uuid::Uuid;
 
 use super::address::Address;
 use super::ana::AnaStates;
+use super::auth::HostKeys;
 use super::controller::Controller;
 use super::poll_group::{self, NamespaceUse};
 use super::wait::Waiters;
@@ -52,9 +53,10 @@ pub struct SubsystemConfig {
 }
 
 /// A host of the allow-list.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Host {
     pub nqn: Nqn,
+    pub keys: HostKeys,
 }
 
 /// A way to reach the subsystem.
@@ -225,6 +227,12 @@ impl Subsystem {
         self.allow_any_host.get() || self.hosts.borrow().iter().any(|h| h.nqn.as_str() == host)
     }
 
+    /// The keys of a host of the list.
+    #[must_use]
+    pub fn keys_of(&self, host: &str) -> Option<HostKeys> {
+        self.hosts.borrow().iter().find(|h| h.nqn.as_str() == host).map(|h| h.keys.clone())
+    }
+
     /// The allow-list, newest first.
     #[must_use]
     pub fn hosts(&self) -> Vec<Host> {
@@ -237,7 +245,7 @@ impl Subsystem {
         if hosts.iter().any(|h| h.nqn == nqn) {
             return Err(SubsystemError::HostExists(nqn));
         }
-        hosts.push(Host { nqn });
+        hosts.push(Host { nqn, keys: HostKeys::default() });
         Ok(())
     }
 

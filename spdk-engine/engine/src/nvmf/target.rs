@@ -76,6 +76,8 @@ pub struct Target {
     unassociated: RefCell<BTreeMap<u64, (Nanos, Weak<Conn>)>>,
     /// Bounds what refused hosts write to the log.
     pub refusals: LogLimit,
+    /// What hosts may authenticate with.
+    pub dhchap: RefCell<nvme_auth::Algorithms>,
 }
 
 impl std::fmt::Debug for Target {
@@ -125,6 +127,7 @@ impl Target {
             admin_qpairs: Cell::new(0),
             unassociated: RefCell::default(),
             refusals: LogLimit::default(),
+            dhchap: RefCell::default(),
         }))
     }
 

@@ -46,7 +46,7 @@ pub(super) struct Admin<'a> {
 }
 
 impl Admin<'_> {
-    async fn run(&self, what: &'static str, command: Command) -> Result<Cqe, HostError> {
+    pub(super) async fn run(&self, what: &'static str, command: Command) -> Result<Cqe, HostError> {
         let cqe = self.conn.call(self.core, what, command, Some(self.limit_ns)).await?;
         let status = cqe.status();
         if status.is_success() { Ok(cqe) } else { Err(HostError::Command { what, status }) }

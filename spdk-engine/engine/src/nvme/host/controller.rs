@@ -50,6 +50,8 @@ pub struct ControllerParams {
     pub subnqn: String,
     pub hostnqn: String,
     pub hostid: [u8; 16],
+    /// How to authenticate, if the controller asks for it or has to prove itself.
+    pub dhchap: Option<nvme_auth::Terms>,
     pub header_digest: bool,
     pub data_digest: bool,
     /// Keep-alive timeout in milliseconds; 0 for none.
@@ -443,8 +445,14 @@ async fn fabrics_connect(
         return Err(HostError::Refused { status: cqe.status(), dw0: cqe.dw0.get() });
     }
     let response = ConnectResponse::from_dw0(cqe.dw0.get());
-    if response.auth_required || response.secure_channel_required {
+    if (response.auth_required && params.dhchap.is_none()) || response.secure_channel_required {
         return Err(HostError::Refused { status: Status::AUTHENTICATION_REQUIRED, dw0: 0 });
+    }
+    // An impostor would simply not ask. Some controllers authenticate the admin queue alone.
+    let is_due =
+        |terms: &&nvme_auth::Terms| response.auth_required || (terms.controller_secret.is_some() && connect.qid == 0);
+    if let Some(terms) = params.dhchap.as_ref().filter(is_due) {
+        Admin { core, conn, limit_ns: params.admin_ns }.authenticate(terms.clone(), connect.qid).await?;
     }
     Ok(response)
 }

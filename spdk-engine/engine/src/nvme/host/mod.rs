@@ -9,7 +9,7 @@
 //! | [`slots`], [`data`] | command identifiers; the data of a command as a range over buffers |
 //! | [`connection`] | socket and queue pair on a core: sends, receives, deadlines, awaitable commands |
 //! | [`controller`] | an association: admin queue, bring-up, keep-alive, events, I/O queues |
-//! | `admin` | admin commands one by one |
+//! | `admin`, `auth` | admin commands one by one; DH-HMAC-CHAP |
 //! | [`identify`] | what a controller says of itself and of its namespaces |
 //!
 //! *Invariants.* Every command has a deadline, but for event requests. A session never outlives its connection: what is
@@ -18,6 +18,7 @@
 //! *When things fail.* [`HostError`] says what was tried and what came of it.
 
 mod admin;
+mod auth;
 pub mod connection;
 pub mod controller;
 pub mod data;
@@ -63,6 +64,8 @@ pub enum HostError {
     Deadline { what: &'static str },
     #[error("the controller refuses the host or its parameters: {status}{}", refused_field(*.status, *.dw0))]
     Refused { status: Status, dw0: u32 },
+    #[error("authentication: {0}")]
+    Authentication(#[from] nvme_auth::Failure),
     #[error("{what}: {status}")]
     Command { what: &'static str, status: Status },
     #[error("{what}: more commands than the queue takes")]

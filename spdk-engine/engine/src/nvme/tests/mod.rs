@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod auth;
 mod faults;
 mod own;
 mod spdk;
@@ -56,6 +57,7 @@ fn engine<F: Future<Output = ()> + 'static>(body: impl FnOnce(Engine) -> F + 'st
         let mut methods = Methods::default();
         crate::rpc::bdev::register(&mut methods);
         crate::bdev::rpc::register(&mut methods);
+        crate::keyring::register(&mut methods);
         super::register(&mut methods);
         crate::nvmf::register(&mut methods);
         app.set_phase(Phase::Runtime);

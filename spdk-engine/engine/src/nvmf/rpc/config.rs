@@ -59,7 +59,10 @@ fn save_subsystem(subsystem: &Subsystem, entries: &mut Vec<Entry>) {
         entries.push(entry("nvmf_create_subsystem", params));
     }
     for host in Target::hosts_in_order(subsystem) {
-        entries.push(entry("nvmf_subsystem_add_host", json!({ "nqn": nqn, "host": host.nqn.as_str() })));
+        entries.push(entry(
+            "nvmf_subsystem_add_host",
+            host.keys.named_in(json!({ "nqn": nqn, "host": host.nqn.as_str() })),
+        ));
     }
     subsystem.with_namespaces(|all| {
         let ana = subsystem.config.ana_reporting;

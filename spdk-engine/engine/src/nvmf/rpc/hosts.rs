@@ -1,10 +1,12 @@
-//! Allow-lists of hosts.
+//! Allow-lists of hosts, and their keys.
 
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{named_subsystem, named_target};
+use crate::keyring::dhchap_terms;
+use crate::nvmf::auth::KeyNames;
 use crate::nvmf::subsystem::SubsystemError;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
@@ -16,6 +18,17 @@ struct Add {
     host: String,
     tgt_name: Option<String>,
     psk: Option<String>,
+    #[serde(flatten)]
+    keys: KeyNames,
+}
+
+/// Strict: a misspelt key would take the host's key away.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SetKeys {
+    nqn: String,
+    host: String,
+    tgt_name: Option<String>,
     dhchap_key: Option<String>,
     dhchap_ctrlr_key: Option<String>,
 }
@@ -51,10 +64,8 @@ pub fn register(methods: &mut Methods) {
         let add: Add = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, add.tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &add.nqn)?;
-        if add.dhchap_key.is_some() || add.dhchap_ctrlr_key.is_some() {
-            tracing::warn!("host refused: no such key");
-            return Err(invalid_parameters());
-        }
+        let names = (add.keys.dhchap_key.as_deref(), add.keys.dhchap_ctrlr_key.as_deref());
+        let terms = dhchap_terms(&app, (&add.host, &add.nqn), names, target.dhchap.borrow().clone())?;
         if add.psk.is_some() {
             tracing::warn!("host refused: TLS is not supported");
             return Err(internal_error());
@@ -67,6 +78,16 @@ pub fn register(methods: &mut Methods) {
             tracing::warn!(%error, "host refused");
             internal_error()
         })?;
+        subsystem.keys_of(&add.host).ok_or_else(internal_error)?.set(add.keys, terms);
+        Ok(json!(true))
+    });
+    methods.add("nvmf_subsystem_set_keys", When::Runtime, |app, params| async move {
+        let SetKeys { nqn, host, tgt_name, dhchap_key, dhchap_ctrlr_key } = decode(params, invalid_parameters)?;
+        let target = named_target(&app, tgt_name.as_deref())?;
+        let keys = named_subsystem(&target, &nqn)?.keys_of(&host).ok_or_else(|| RpcError::errno(libc::EINVAL))?;
+        let names = (dhchap_key.as_deref(), dhchap_ctrlr_key.as_deref());
+        let terms = dhchap_terms(&app, (&host, &nqn), names, target.dhchap.borrow().clone())?;
+        keys.set(KeyNames { dhchap_key, dhchap_ctrlr_key }, terms);
         Ok(json!(true))
     });
     methods.add("nvmf_subsystem_remove_host", When::Runtime, |app, params| async move {

@@ -1,5 +1,6 @@
 //! Transport and target-wide options.
 
+use nvme_auth::{Algorithms, Group, Hash};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -40,8 +41,8 @@ struct RetryDelays {
     crdt3: u16,
 }
 
-/// Members that `nvmf_set_config` may have. They steer what this target does not have: passthrough to local drives,
-/// masks of poll groups, authentication. They are kept and saved.
+/// Members that `nvmf_set_config` may have. Most steer what this target does not have: passthrough to local drives,
+/// masks of poll groups. They are kept and saved.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SetConfig {
@@ -55,10 +56,8 @@ struct SetConfig {
     _discovery_filter: Option<String>,
     #[serde(rename = "discovery_filters")]
     _discovery_filters: Option<Vec<String>>,
-    #[serde(rename = "dhchap_digests")]
-    _dhchap_digests: Option<Vec<String>>,
-    #[serde(rename = "dhchap_dhgroups")]
-    _dhchap_dhgroups: Option<Vec<String>>,
+    dhchap_digests: Option<Vec<Hash>>,
+    dhchap_dhgroups: Option<Vec<Group>>,
     #[serde(rename = "dup_host_policy")]
     _dup_host_policy: Option<String>,
 }
@@ -93,8 +92,13 @@ pub fn register(methods: &mut Methods) {
     });
     methods.add("nvmf_set_config", When::Startup, |app, params| async move {
         let value = params.clone().unwrap_or_else(|| json!({}));
-        let _: SetConfig = decode(params, invalid_parameters)?;
-        named_target(&app, None)?.set_config(value);
+        let config: SetConfig = decode(params, invalid_parameters)?;
+        let target = named_target(&app, None)?;
+        target.dhchap.replace(Algorithms {
+            hashes: config.dhchap_digests.unwrap_or(Hash::ALL.into()),
+            groups: config.dhchap_dhgroups.unwrap_or(Group::ALL.into()),
+        });
+        target.set_config(value);
         Ok(json!(true))
     });
     methods.add("nvmf_set_max_subsystems", When::Startup, |app, params| async move {

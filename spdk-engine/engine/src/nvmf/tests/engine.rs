@@ -57,6 +57,7 @@ impl Engine {
             let config = StartConfig { cpus: vec![0, 1], pool, options, pin: false };
             run(config, move |app| {
                 let mut methods = Methods::default();
+                crate::keyring::register(&mut methods);
                 nvmf::register(&mut methods);
                 let core = app.core().clone();
                 core.local(|| Kept { app, methods });

@@ -5,9 +5,11 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use nvme_wire::command::BlockRange;
+use nvme_wire::fabrics::{CNTLID_DYNAMIC, ConnectResponse};
 use nvme_wire::{IoCommand, Pdu, Sgl, Status};
+use serde_json::json;
 
-use super::engine::{Engine, PATIENCE};
+use super::engine::{Engine, HOST, PATIENCE, SUBSYSTEM};
 use super::host::{Controller, Queue};
 use crate::nvmf::target::{UNASSOCIATED_MAX, target};
 
@@ -45,4 +47,28 @@ fn half_open_connections_make_way_for_a_host() {
     assert_eq!(controller.io_queue(1).io(IoCommand::Flush, 0, &[]).0.status(), Status::SUCCESS);
     idle[0].set_read_timeout(Some(PATIENCE)).unwrap();
     assert_eq!(idle[0].read(&mut [0]).unwrap(), 0);
+}
+
+#[test]
+fn a_queue_without_a_proof_executes_nothing_even_beside_one_that_was_let_in() {
+    let engine = Engine::with_namespace();
+    let controller = Controller::connect(engine.addr);
+    let mut before = controller.io_queue(1);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "DHHC-1:00:YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWF3F7HK:").unwrap();
+    engine.ok("keyring_file_add_key", json!({ "name": "k", "path": file.path() }));
+    engine.ok("nvmf_subsystem_set_keys", json!({ "nqn": SUBSYSTEM, "host": HOST, "dhchap_key": "k" }));
+
+    let read = IoCommand::Read(BlockRange::new(0, 1));
+    let (cqe, data) = controller.io_queue(2).io(read, 512, &[]);
+    assert_eq!((cqe.status(), data), (Status::AUTHENTICATION_REQUIRED, Vec::new()));
+    let mut admins: Vec<Queue> = (0..17).map(|_| Queue::open(engine.addr, false)).collect();
+    for admin in &mut admins[1..] {
+        assert!(
+            ConnectResponse::from_dw0(admin.connect_as(HOST, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).dw0.get()).auth_required
+        );
+        assert_eq!(admin.identify(1, 0).0.status(), Status::AUTHENTICATION_REQUIRED);
+    }
+    assert_eq!(admins[0].connect_as(HOST, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).status(), Status::CONNECT_CONTROLLER_BUSY);
+    assert_eq!(before.io(read, 512, &[]).0.status(), Status::SUCCESS);
 }

@@ -1,0 +1,49 @@
+//! DH-HMAC-CHAP on one queue of the host. Every command has the deadline of admin commands; the key exchange runs beside the reactor.
+
+use addax_hugepages::Buf;
+use nvme_auth::{MESSAGE_BYTES_MAX, Terms, host};
+use nvme_wire::Sgl;
+use nvme_wire::fabrics::{AuthTransfer, FabricsCommand};
+use smallvec::smallvec;
+
+use super::admin::Admin;
+use super::{Command, Data, HostError};
+use crate::reactor::worker;
+
+impl Admin<'_> {
+    /// Proves the host, and has the controller prove itself if the terms ask for that.
+    pub(super) async fn authenticate(&self, terms: Terms, id: u16) -> Result<(), HostError> {
+        let outcome = self.transact(terms, id).await;
+        if let Err(HostError::Authentication(why)) = outcome {
+            // A courtesy: the queue is closed anyway.
+            let _ = self.send(host::give_up(id, why)).await;
+        }
+        outcome
+    }
+
+    async fn transact(&self, terms: Terms, id: u16) -> Result<(), HostError> {
+        self.send(host::negotiate(&terms, id)).await?;
+        let challenge = self.receive().await?;
+        let reply =
+            self.core.timeout(self.limit_ns, worker::KEYS.run(move || host::reply(terms, id, &challenge))).await;
+        let (replied, reply) = reply.flatten().ok_or(HostError::Deadline { what: "key exchange" })??;
+        self.send(reply).await?;
+        match replied.conclude(&self.receive().await?)? {
+            Some(last) => self.send(last).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn send(&self, message: Vec<u8>) -> Result<(), HostError> {
+        let sqe = FabricsCommand::AuthSend(AuthTransfer::nvme(message.len() as u32)).to_sqe(0, Sgl::NONE);
+        let data = Data::Send(smallvec![Buf::copy_of(&message).into_slice()]);
+        self.run("authentication send", Command { sqe, data }).await.map(drop)
+    }
+
+    async fn receive(&self) -> Result<Vec<u8>, HostError> {
+        let sqe = FabricsCommand::AuthRecv(AuthTransfer::nvme(MESSAGE_BYTES_MAX as u32)).to_sqe(0, Sgl::NONE);
+        let room = Buf::alloc_unpooled(MESSAGE_BYTES_MAX).into_slice();
+        self.run("authentication receive", Command { sqe, data: Data::Receive(smallvec![room.clone()]) }).await?;
+        Ok(room.to_vec())
+    }
+}

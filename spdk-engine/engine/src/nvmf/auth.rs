@@ -1,0 +1,186 @@
+//! DH-HMAC-CHAP at the target: a [`Gate`] before every queue.
+//!
+//! *Invariants.* A queue of a host that has a key executes nothing before the host has proven itself on that very queue, within
+//! [`PROOF_NS`]. New keys count for the next transaction: hosts that were let in stay, and their I/O goes on while they prove
+//! themselves anew. Key exchanges run beside the reactors, one at a time for each queue.
+//!
+//! *When things fail.* After a failed transaction the queue executes nothing more, and ends when the host has had time to read why.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use addax_hugepages::BufSlice;
+use nvme_auth::controller::Transaction;
+use nvme_auth::{MESSAGE_BYTES_MAX, Terms};
+use nvme_wire::command::opcode;
+use nvme_wire::fabrics::{AuthTransfer, FabricsCommand, fctype};
+use nvme_wire::{Sqe, Status};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::conn::Conn;
+use super::log_limit::LogLimit;
+use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use crate::reactor::{Core, worker};
+
+/// How long after its Connect a queue may be without a proof.
+pub const PROOF_NS: Nanos = 60 * NANOS_PER_S;
+/// How long a queue stays after a failure.
+const FAILED_NS: Nanos = 100 * NANOS_PER_MS;
+
+/// Names in the keyring.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub struct KeyNames {
+    pub dhchap_key: Option<String>,
+    pub dhchap_ctrlr_key: Option<String>,
+}
+
+/// The keys of one host of one subsystem, shared with its queues on all cores. I/O never looks at them.
+#[derive(Debug, Clone, Default)]
+pub struct HostKeys(Arc<Mutex<(KeyNames, Option<Terms>)>>);
+
+impl HostKeys {
+    pub fn set(&self, names: KeyNames, terms: Option<Terms>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (names, terms);
+    }
+
+    /// What the host has to prove now, if anything.
+    pub fn terms(&self) -> Option<Terms> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).1.clone()
+    }
+
+    /// `object` with the names of the keys.
+    pub fn named_in(&self, mut object: Value) -> Value {
+        let names = self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone();
+        for (field, name) in [("dhchap_key", names.dhchap_key), ("dhchap_ctrlr_key", names.dhchap_ctrlr_key)] {
+            if let Some(name) = name {
+                object[field] = json!(name);
+            }
+        }
+        object
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Open,
+    Shut,
+    Failed,
+}
+
+/// What stands between one connection and its queue; see the module.
+pub struct Gate {
+    conn: Rc<Conn>,
+    keys: HostKeys,
+    state: Cell<State>,
+    transaction: RefCell<Option<Box<Transaction>>>,
+    /// A message is being worked on.
+    busy: Cell<bool>,
+}
+
+impl Gate {
+    /// The gate of a connection whose Connect is about to be answered.
+    pub fn new(core: &Core, conn: &Rc<Conn>, keys: HostKeys) -> Rc<Self> {
+        let state = Cell::new(if keys.terms().is_some() { State::Shut } else { State::Open });
+        let gate = Rc::new(Self {
+            conn: Rc::clone(conn),
+            keys,
+            state,
+            transaction: RefCell::default(),
+            busy: Cell::new(false),
+        });
+        if !gate.is_open() {
+            gate.end_unless_open(core, PROOF_NS);
+        }
+        gate
+    }
+
+    /// Whether commands are executed.
+    pub fn is_open(&self) -> bool {
+        self.state.get() == State::Open
+    }
+
+    /// Whether a command is for [`Self::answer`], not for the queue.
+    #[inline]
+    pub fn stops(&self, sqe: &Sqe) -> bool {
+        !self.is_open()
+            || (sqe.opcode == opcode::FABRICS && matches!(sqe.fctype(), fctype::AUTH_SEND | fctype::AUTH_RECV))
+    }
+
+    /// Answers a command that was stopped. If it completes the first proof, the gate opens once `ready` has said yes.
+    #[cold]
+    pub fn answer(self: &Rc<Self>, core: &Core, slot: u16, ready: impl Future<Output = bool> + 'static) {
+        let (mut transaction, is_send, data) = match self.admit(slot) {
+            Ok(admitted) => admitted,
+            Err(status) => return self.conn.complete(core, slot, status),
+        };
+        let (gate, core) = (Rc::clone(self), core.clone());
+        core.clone().spawn(async move {
+            let stepped = if is_send {
+                let message = data.to_vec();
+                let take = move || {
+                    transaction.take(&message);
+                    transaction
+                };
+                core.timeout(PROOF_NS, worker::KEYS.run(take)).await.flatten().ok_or(Status::INTERNAL_ERROR)
+            } else {
+                let message = Some(transaction.give()).filter(|message| message.len() <= data.len());
+                message.map(|message| data.copy_from(&message, 0)).map(|()| transaction).ok_or(Status::INVALID_FIELD)
+            };
+            let status = stepped.as_ref().err().copied().unwrap_or(Status::SUCCESS);
+            match stepped.map(|transaction| (transaction.verdict(), transaction)) {
+                Ok((None, transaction)) => *gate.transaction.borrow_mut() = Some(transaction),
+                Ok((Some(Ok(())), _)) if gate.is_open() || ready.await => {
+                    gate.state.set(State::Open);
+                    gate.conn.session().set_stranger(false);
+                }
+                Ok((Some(Ok(())), _)) => gate.fail(&core, &"older connections of the host still execute commands"),
+                Ok((Some(Err(why)), _)) => gate.fail(&core, &why),
+                Err(status) => gate.fail(&core, &status),
+            }
+            gate.busy.set(false);
+            gate.conn.complete(&core, slot, status);
+        });
+    }
+
+    /// The transaction that a command belongs to, whether it sends, and its data.
+    fn admit(&self, slot: u16) -> Result<(Box<Transaction>, bool, BufSlice), Status> {
+        let session = self.conn.session();
+        let (transfer, is_send) = match FabricsCommand::parse(session.sqe(slot)) {
+            Ok(FabricsCommand::AuthSend(transfer)) => (transfer, true),
+            Ok(FabricsCommand::AuthRecv(transfer)) => (transfer, false),
+            _ => return Err(Status::AUTHENTICATION_REQUIRED),
+        };
+        let terms = self.keys.terms().ok_or(Status::INVALID_OPCODE)?;
+        let fits =
+            |data: &&BufSlice| data.len() <= MESSAGE_BYTES_MAX && transfer == AuthTransfer::nvme(data.len() as u32);
+        let data = session.data(slot).filter(fits).ok_or(Status::INVALID_FIELD)?;
+        if self.state.get() == State::Failed || self.busy.replace(true) {
+            return Err(Status::COMMAND_SEQUENCE_ERROR);
+        }
+        if !is_send {
+            data.fill(0);
+        }
+        Ok((self.transaction.take().unwrap_or_else(|| Box::new(Transaction::new(terms))), is_send, data.clone()))
+    }
+
+    fn fail(self: &Rc<Self>, core: &Core, why: &dyn std::fmt::Display) {
+        if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
+            let (host, subsystem) = self.keys.terms().map(|terms| (terms.hostnqn, terms.subnqn)).unzip();
+            tracing::warn!(host, subsystem, peer = ?self.conn.peer, %why, left_out, "authentication failed");
+        }
+        self.state.set(State::Failed);
+        self.end_unless_open(core, FAILED_NS);
+    }
+
+    fn end_unless_open(self: &Rc<Self>, core: &Core, after: Nanos) {
+        let gate = Rc::downgrade(self);
+        let look = move |core: &Core| {
+            if let Some(gate) = gate.upgrade().filter(|gate| !gate.is_open()) {
+                gate.conn.lost(core);
+            }
+        };
+        core.after(after, Rc::new(look));
+    }
+}
