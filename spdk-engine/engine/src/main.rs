@@ -145,6 +145,7 @@ fn all_methods() -> Rc<Methods> {
     raid::register(&mut methods);
     mirror::register(&mut methods);
     rpc::bdev::register_examine_entry(&mut methods);
+    bdev::qos::register(&mut methods);
     nvmf::register(&mut methods);
     let methods = Rc::new(methods);
     let _ = cell.set(Rc::clone(&methods));

@@ -5,7 +5,7 @@
 //! device gives the `Io` back through [`Core::complete`], and the sink is told from the core's loop. There is no boxed
 //! future and no allocation per I/O.
 //!
-//! *Flow.* submitter → [`Chan::submit`] (bounds, support, statistics, emulation) → [`Channel::submit`] → … →
+//! *Flow.* submitter → [`Chan::submit`] (limits, bounds, support, statistics, emulation) → [`Channel::submit`] → … →
 //! [`Core::complete`] → [`IoSink::io_done`].
 //!
 //! *Invariants.* Each submitted `Io` is completed exactly once, whatever happens to the device. Buffers are whole blocks
@@ -25,6 +25,7 @@ pub mod malloc;
 pub mod null;
 pub mod over;
 pub mod passthru;
+pub mod qos;
 pub mod registry;
 pub mod remote;
 pub mod rpc;
@@ -364,13 +365,14 @@ impl BdevError {
     }
 }
 
-/// A channel with what the layer above all devices does: bounds, support, statistics, emulation.
+/// A channel with what the layer above all devices does: limits, bounds, support, statistics, emulation.
 #[derive(Clone)]
 pub struct Chan {
     channel: Rc<dyn Channel>,
     bdev: Arc<dyn Bdev>,
     /// Counted without touching a shared counter: I/O of this channel stays on its core.
     stats: Rc<Counters>,
+    throttle: Rc<qos::Throttle>,
     block_size: u32,
     io_types: IoTypes,
 }
@@ -394,7 +396,12 @@ fn zeroes(core: &Core, bytes: usize) -> addax_hugepages::BufSlice {
 
 impl Chan {
     /// Opens a device for this core, through its home core where it has one.
-    pub fn open(core: &Core, bdev: &Arc<dyn Bdev>, stats: &Arc<IoStats>) -> Result<Self, BdevError> {
+    pub fn open(
+        core: &Core,
+        bdev: &Arc<dyn Bdev>,
+        stats: &Arc<IoStats>,
+        qos: &Arc<qos::Qos>,
+    ) -> Result<Self, BdevError> {
         let channel = match bdev.home() {
             Some(home) if home != core.id() => remote::open(core, Arc::clone(bdev), home),
             _ => bdev.open(core)?,
@@ -404,6 +411,7 @@ impl Chan {
             channel,
             bdev: Arc::clone(bdev),
             stats: Rc::new(Counters(stats.of_core(core.id()))),
+            throttle: qos::Throttle::new(qos),
             block_size: info.block_size,
             io_types: info.io_types,
         })
@@ -427,11 +435,17 @@ impl Chan {
         io.account = Some(Account { stats, start: core.now(), block_size: self.block_size });
         match io.op {
             IoOp::Flush if !self.io_types.flush => core.complete(io, Status::SUCCESS),
-            IoOp::Flush | IoOp::Reset => self.channel.submit(core, io),
+            IoOp::Flush => self.channel.submit(core, io),
+            IoOp::Reset => {
+                self.release_all(core);
+                self.channel.submit(core, io);
+            }
+            _ if self.throttle.is_on() => self.submit_limited(core, io),
             _ => self.submit_range(core, io),
         }
     }
 
+    #[inline(always)]
     fn submit_range(&self, core: &Core, io: Io) {
         let num_blocks = self.bdev.num_blocks();
         if io.lba.checked_add(io.blocks).is_none_or(|end| end > num_blocks) {
@@ -486,6 +500,7 @@ impl Chan {
 
     /// Lets the channel go.
     pub fn close(&self, core: &Core) {
+        self.release_all(core);
         self.channel.close(core);
     }
 }

@@ -74,6 +74,7 @@ impl Access {
 pub struct Entry {
     pub bdev: Arc<dyn Bdev>,
     pub stats: Arc<IoStats>,
+    pub qos: Arc<super::qos::Qos>,
     /// Other names; the UUID is one unless the name already is it. Changed by [`Registry::rename_alias`] only.
     aliases: Mutex<Vec<String>>,
     /// The module that made it.
@@ -95,7 +96,7 @@ impl Entry {
 
     /// Opens the device on a core.
     pub fn open(&self, core: &Core) -> Result<Chan, BdevError> {
-        Chan::open(core, &self.bdev, &self.stats)
+        Chan::open(core, &self.bdev, &self.stats, &self.qos)
     }
 }
 
@@ -185,7 +186,8 @@ impl Registry {
         }
         let to_name = aliases.iter().map(|alias| (alias.clone(), info.name.clone()));
         self.by_alias.borrow_mut().extend(to_name);
-        let entry = Arc::new(Entry { bdev, stats: Arc::default(), aliases: Mutex::new(aliases), module });
+        let entry =
+            Arc::new(Entry { bdev, stats: Arc::default(), qos: Arc::default(), aliases: Mutex::new(aliases), module });
         self.next.set(self.next.get() + 1);
         let slot = Slot {
             entry: Arc::clone(&entry),

@@ -117,8 +117,7 @@ pub fn bdev_object(app: &App, entry: &Entry) -> Value {
         "preferred_unmap_alignment": granularity,
         "preferred_unmap_granularity": granularity,
         "uuid": info.uuid.to_string(),
-        "assigned_rate_limits": { "rw_ios_per_sec": 0, "rw_mbytes_per_sec": 0, "r_mbytes_per_sec": 0,
-            "w_mbytes_per_sec": 0 },
+        "assigned_rate_limits": entry.qos.limits().to_spdk(),
         "claimed": claim.is_some(),
     });
     if let Some((_, claim_type)) = claim {

@@ -1,0 +1,180 @@
+//! Rate limits of a device, over all its channels on all cores.
+//!
+//! *What it is.* Each limit is a clock that says until when the device has spent its rate (the generic cell rate algorithm). A channel
+//! has a line of reads and one of writes; the first I/O of each line books its cost and waits until its time. So lines take turns,
+//! and a limit of writes holds no read back. What was not spent is saved up, for as long as the burst.
+//!
+//! *Invariants.* No lock and no message between cores; a device without limits pays one load per I/O. Flushes are never held;
+//! deallocations and zeroes count as writes of no bytes. Lines are bounded by the depths of the queues above. A reset or a close
+//! lets everything go that waits.
+
+mod rpc;
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Chan, Io, IoOp};
+use crate::reactor::Core;
+use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use crate::reactor::timer::TimerId;
+pub use rpc::register;
+
+/// Saved up whatever the burst is: a core or a host that is late loses nothing.
+const SLACK_MS: u64 = 20;
+
+/// Limits; 0 is none. A megabyte is a MiB, as in SPDK.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Limits {
+    pub rw_ios_per_sec: u64,
+    pub r_ios_per_sec: u64,
+    pub w_ios_per_sec: u64,
+    pub rw_mbytes_per_sec: u64,
+    pub r_mbytes_per_sec: u64,
+    pub w_mbytes_per_sec: u64,
+    /// For how long unused rate is saved up.
+    pub burst_ms: u64,
+}
+
+#[derive(Debug, Default)]
+struct Rate {
+    per_second: AtomicU64,
+    spent_until: AtomicU64,
+}
+
+impl Rate {
+    /// Books `amount / unit` and says from when it may be used. What was saved before `since` has expired.
+    fn book(&self, amount: u64, unit: u64, since: Nanos) -> Nanos {
+        let per_second = self.per_second.load(Relaxed).saturating_mul(unit);
+        if per_second == 0 || amount == 0 {
+            return 0;
+        }
+        let cost = amount.saturating_mul(NANOS_PER_S).div_ceil(per_second);
+        self.spent_until.update(Relaxed, Relaxed, |until| until.max(since).saturating_add(cost))
+    }
+}
+
+/// The limits of one device; changed by the control core.
+#[derive(Debug, Default)]
+pub struct Qos {
+    is_on: AtomicBool,
+    /// Of reads, of writes, of both.
+    ios: [Rate; 3],
+    mbytes: [Rate; 3],
+    burst_ms: AtomicU64,
+}
+
+const BOTH: usize = 2;
+
+impl Qos {
+    /// The limits in force.
+    #[must_use]
+    pub fn limits(&self) -> Limits {
+        let rates = |rates: &[Rate; 3]| rates.each_ref().map(|rate| rate.per_second.load(Relaxed));
+        let [r_ios_per_sec, w_ios_per_sec, rw_ios_per_sec] = rates(&self.ios);
+        let [r_mbytes_per_sec, w_mbytes_per_sec, rw_mbytes_per_sec] = rates(&self.mbytes);
+        let burst_ms = self.burst_ms.load(Relaxed);
+        Limits {
+            rw_ios_per_sec,
+            r_ios_per_sec,
+            w_ios_per_sec,
+            rw_mbytes_per_sec,
+            r_mbytes_per_sec,
+            w_mbytes_per_sec,
+            burst_ms,
+        }
+    }
+
+    fn set(&self, limits: Limits, now: Nanos) {
+        let ios = [limits.r_ios_per_sec, limits.w_ios_per_sec, limits.rw_ios_per_sec];
+        let mbytes = [limits.r_mbytes_per_sec, limits.w_mbytes_per_sec, limits.rw_mbytes_per_sec];
+        for (rate, per_second) in self.ios.iter().zip(ios).chain(self.mbytes.iter().zip(mbytes)) {
+            if rate.per_second.swap(per_second, Relaxed) != per_second {
+                rate.spent_until.store(now, Relaxed);
+            }
+        }
+        self.burst_ms.store(limits.burst_ms, Relaxed);
+        self.is_on.store([ios, mbytes] != [[0; 3]; 2], Relaxed);
+    }
+
+    fn book(&self, line: usize, bytes: u64, now: Nanos) -> Nanos {
+        let since = now.saturating_sub(self.burst_ms.load(Relaxed).max(SLACK_MS).saturating_mul(NANOS_PER_MS));
+        let due = |of: usize| self.ios[of].book(1, 1, since).max(self.mbytes[of].book(bytes, 1 << 20, since));
+        due(line).max(due(BOTH))
+    }
+}
+
+/// What waits in one channel.
+pub(super) struct Throttle {
+    qos: Arc<Qos>,
+    lines: [Line; 2],
+}
+
+#[derive(Default)]
+struct Line {
+    waiting: RefCell<VecDeque<Io>>,
+    /// For the first one, which is booked.
+    timer: Cell<Option<TimerId>>,
+}
+
+impl Throttle {
+    pub(super) fn new(qos: &Arc<Qos>) -> Rc<Self> {
+        Rc::new(Self { qos: Arc::clone(qos), lines: Default::default() })
+    }
+
+    #[inline]
+    pub(super) fn is_on(&self) -> bool {
+        self.qos.is_on.load(Relaxed)
+    }
+}
+
+impl Chan {
+    #[inline(never)]
+    pub(super) fn submit_limited(&self, core: &Core, io: Io) {
+        let which = usize::from(matches!(io.op, IoOp::Write { .. } | IoOp::Unmap | IoOp::WriteZeroes));
+        let line = &self.throttle.lines[which];
+        line.waiting.borrow_mut().push_back(io);
+        if line.timer.get().is_none() {
+            self.advance(core, which);
+        }
+    }
+
+    fn advance(&self, core: &Core, which: usize) {
+        let line = &self.throttle.lines[which];
+        loop {
+            let Some(bytes) = line.waiting.borrow().front().map(Io::bytes) else { return };
+            let wait = self.throttle.qos.book(which, bytes as u64, core.now()).saturating_sub(core.now());
+            if wait > 0 {
+                let chan = self.clone();
+                let due = move |core: &Core| {
+                    chan.release_first(core, &chan.throttle.lines[which]);
+                    chan.advance(core, which);
+                };
+                return line.timer.set(Some(core.after(wait, Rc::new(due))));
+            }
+            self.release_first(core, line);
+        }
+    }
+
+    fn release_first(&self, core: &Core, line: &Line) -> bool {
+        if let Some(timer) = line.timer.take() {
+            core.cancel(timer);
+        }
+        let first = line.waiting.borrow_mut().pop_front();
+        first.map(|io| self.submit_range(core, io)).is_some()
+    }
+
+    pub(super) fn release_all(&self, core: &Core) {
+        for line in &self.throttle.lines {
+            while self.release_first(core, line) {}
+        }
+    }
+}

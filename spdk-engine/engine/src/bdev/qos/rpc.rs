@@ -1,0 +1,80 @@
+//! `bdev_set_qos_limit` as in SPDK, and `addax_set_qos`, which sets all [`Limits`] at once and rounds nothing.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::Limits;
+use crate::app::App;
+use crate::rpc::params::{decode, decode_failed};
+use crate::rpc::{Methods, RpcError, RpcResult, When};
+
+/// SPDK rounds I/Os per second up to a multiple of this.
+const IOS_STEP: u64 = 1000;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Change {
+    name: String,
+    rw_ios_per_sec: Option<u64>,
+    rw_mbytes_per_sec: Option<u64>,
+    r_mbytes_per_sec: Option<u64>,
+    w_mbytes_per_sec: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Set {
+    name: String,
+    limits: Limits,
+}
+
+impl Limits {
+    /// Those that SPDK knows.
+    #[must_use]
+    pub fn to_spdk(self) -> Value {
+        json!({ "rw_ios_per_sec": self.rw_ios_per_sec, "rw_mbytes_per_sec": self.rw_mbytes_per_sec,
+            "r_mbytes_per_sec": self.r_mbytes_per_sec, "w_mbytes_per_sec": self.w_mbytes_per_sec })
+    }
+
+    /// The call that sets them again; SPDK's own where that can.
+    fn saved(self, name: &str) -> (String, Value) {
+        if [self.r_ios_per_sec, self.w_ios_per_sec, self.burst_ms, self.rw_ios_per_sec % IOS_STEP] != [0; 4] {
+            return ("addax_set_qos".to_owned(), json!({ "name": name, "limits": self }));
+        }
+        let mut params = self.to_spdk();
+        params["name"] = json!(name);
+        ("bdev_set_qos_limit".to_owned(), params)
+    }
+}
+
+/// Adds this module's methods; after all that make or find devices, since limits are replayed after them.
+pub fn register(m: &mut Methods) {
+    m.add("bdev_set_qos_limit", When::Runtime, |app, params| async move {
+        let new: Change = decode(params, decode_failed)?;
+        if [new.rw_ios_per_sec, new.rw_mbytes_per_sec, new.r_mbytes_per_sec, new.w_mbytes_per_sec] == [None; 4] {
+            return Err(RpcError::new((-libc::EINVAL).into(), "No rate limits specified"));
+        }
+        let rounded = new.rw_ios_per_sec.map(|ios| ios.div_ceil(IOS_STEP).saturating_mul(IOS_STEP));
+        set(&app, &new.name, |old| Limits {
+            rw_ios_per_sec: rounded.unwrap_or(old.rw_ios_per_sec),
+            rw_mbytes_per_sec: new.rw_mbytes_per_sec.unwrap_or(old.rw_mbytes_per_sec),
+            r_mbytes_per_sec: new.r_mbytes_per_sec.unwrap_or(old.r_mbytes_per_sec),
+            w_mbytes_per_sec: new.w_mbytes_per_sec.unwrap_or(old.w_mbytes_per_sec),
+            ..old
+        })
+    });
+    m.add("addax_set_qos", When::Runtime, |app, params| async move {
+        let Set { name, limits } = decode(params, decode_failed)?;
+        set(&app, &name, |_| limits)
+    });
+    m.add_config("bdev", |app| {
+        let limited = app.registry().list().into_iter().filter(|entry| entry.qos.limits() != Limits::default());
+        limited.map(|entry| entry.qos.limits().saved(&entry.bdev.info().name)).collect()
+    });
+}
+
+fn set(app: &App, name: &str, change: impl FnOnce(Limits) -> Limits) -> RpcResult {
+    let qos = &app.registry().find(name).ok_or_else(|| RpcError::errno(libc::ENODEV))?.qos;
+    qos.set(change(qos.limits()), app.core().now());
+    Ok(json!(true))
+}

@@ -1,0 +1,82 @@
+//! Limits on two cores, on simulated time.
+
+use serde_json::{Value, json};
+
+use crate::reactor::driver::NANOS_PER_S;
+use crate::testing::disk::Medium;
+use crate::testing::{World, uuid};
+
+fn limited(limits: &Value) -> World {
+    let mut world = World::new(2, super::register);
+    world.add_disk("D", &Medium::new(uuid(1), 4096, 16));
+    world.ok("addax_set_qos", json!({ "name": "D", "limits": limits }));
+    world
+}
+
+/// Both cores read and write blocks for four seconds, as fast as they may: each has so many reads and writes in a second.
+fn assert_rates(world: &mut World, expected: [u64; 2]) {
+    let handles = [1, 2].map(|core| world.open("D", core));
+    let begin =
+        |n: usize| if n.is_multiple_of(2) { handles[n / 2 % 2].read(0, 1) } else { handles[n / 2 % 2].write(0, 1, 7) };
+    let (mut flying, mut done): (Vec<_>, _) = ((0..16).map(begin).collect(), [0_u64; 4]);
+    let end = world.core(1).now() + 4 * NANOS_PER_S;
+    while world.core(1).now() < end {
+        world.round();
+        for (n, io) in flying.iter_mut().enumerate().filter(|(_, io)| io.status().is_some()) {
+            done[n % 4] += 1;
+            *io = begin(n);
+        }
+    }
+    for (seen, rate) in done.into_iter().zip(expected.repeat(2)) {
+        assert!(seen.abs_diff(4 * rate) * 50 <= 4 * rate, "{done:?} in four seconds, not {expected:?} in each");
+    }
+}
+
+#[test]
+fn each_limit_holds_and_is_shared_evenly() {
+    for (limits, expected) in [
+        (json!({ "rw_ios_per_sec": 400 }), [100, 100]),
+        (json!({ "rw_mbytes_per_sec": 2, "rw_ios_per_sec": 4000 }), [128, 128]),
+        (json!({ "r_ios_per_sec": 100, "w_mbytes_per_sec": 1 }), [50, 128]),
+        (json!({ "w_ios_per_sec": 100, "r_mbytes_per_sec": 1 }), [128, 50]),
+        (json!({ "w_ios_per_sec": 100, "rw_ios_per_sec": 400 }), [150, 50]),
+    ] {
+        assert_rates(&mut limited(&limits), expected);
+    }
+}
+
+#[test]
+fn no_more_is_saved_up_than_the_burst() {
+    let mut world = limited(&json!({ "rw_ios_per_sec": 400, "burst_ms": 1000 }));
+    world.run(world.core(0).sleep(3 * NANOS_PER_S));
+    assert_rates(&mut world, [125, 125]);
+}
+
+#[test]
+fn a_close_lets_go_what_waits() {
+    let mut world = limited(&json!({ "rw_ios_per_sec": 1 }));
+    let handle = world.open("D", 1);
+    let reads = [(); 4].map(|()| handle.read(0, 1));
+    let done = || reads.iter().filter(|read| read.status().is_some()).count();
+    world.rounds(200);
+    assert_eq!(done(), 1);
+    handle.close();
+    world.rounds(200);
+    assert_eq!(done(), 4);
+}
+
+#[test]
+fn spdks_method_rounds_keeps_the_rest_and_is_saved() {
+    let mut world = limited(&json!({ "rw_ios_per_sec": 10, "r_mbytes_per_sec": 5 }));
+    assert_eq!(world.saved("bdev")[0].0, "addax_set_qos");
+    world.ok("bdev_set_qos_limit", json!({ "name": "D", "rw_ios_per_sec": 1001 }));
+    let (method, params) = world.saved("bdev").remove(0);
+    assert_eq!(
+        json!([method, params["rw_ios_per_sec"], params["r_mbytes_per_sec"]]),
+        json!(["bdev_set_qos_limit", 2000, 5])
+    );
+    assert_eq!(world.call(&method, json!({ "name": "D" })).unwrap_err().code, -22);
+    assert_eq!(world.call(&method, json!({ "name": "E", "rw_ios_per_sec": 1 })).unwrap_err().code, -19);
+    world.ok(&method, json!({ "name": "D", "rw_ios_per_sec": 0, "r_mbytes_per_sec": 0 }));
+    assert_eq!(world.saved("bdev"), []);
+}
