@@ -14,6 +14,7 @@ use super::admin::Answer;
 use super::controller::Controller;
 use super::features::has_write_cache;
 use super::hash::{HASH_BYTES_MAX, takes_hashes};
+use super::sequences::{COPY_BLOCKS_MAX, COPY_RANGES_MAX};
 use super::subsystem::Namespace;
 use crate::bdev::IoTypes;
 
@@ -62,15 +63,16 @@ fn discovery_controller(controller: &Controller) -> Result<Answer, Status> {
 
 /// Optional commands that every namespace takes.
 pub fn optional_commands(controller: &Controller) -> u16 {
-    let everything = IoTypes { unmap: true, write_zeroes: true, compare: true, ..IoTypes::READ_WRITE };
+    let everything = IoTypes { unmap: true, ..IoTypes::READ_WRITE };
     let common = controller
         .subsystem
         .with_namespaces(|all| all.values().map(|n| n.info().io_types).fold(everything, IoTypes::and));
     let bit = |has: bool, bit: u16| if has { bit } else { 0 };
     // Write zeroes is emulated for every device that can be written.
-    bit(common.compare, oncs::COMPARE)
+    oncs::COMPARE
+        | oncs::VERIFY
         | bit(common.unmap, oncs::DATASET_MANAGEMENT)
-        | bit(common.write, oncs::WRITE_ZEROES)
+        | bit(common.write, oncs::WRITE_ZEROES | oncs::COPY)
 }
 
 fn io_controller(controller: &Controller) -> Result<Answer, Status> {
@@ -92,9 +94,8 @@ fn io_controller(controller: &Controller) -> Result<Answer, Status> {
         ..IoController::default()
     };
     let mut data = builder.build().map_err(|_| Status::INTERNAL_ERROR)?;
-    // Neither compare-and-write nor copy is offered.
+    // Compare-and-write is not offered.
     data.fuses = 0;
-    data.ocfs = 0;
     Ok(Answer::data(data.encode()))
 }
 
@@ -135,10 +136,9 @@ fn namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
         if takes_hashes(namespace.bdev().as_ref()) {
             (data.vendor_hash, data.vendor_hash_bytes) = (hash::ANNOUNCED, HASH_BYTES_MAX);
         }
-        // Reservations and copy are not offered.
+        // Reservations are not offered.
         data.rescap = 0;
-        data.mssrl = 0;
-        data.mcl = 0;
+        (data.mssrl, data.mcl, data.msrc) = (COPY_BLOCKS_MAX, COPY_BLOCKS_MAX.into(), COPY_RANGES_MAX - 1);
         data.encode()
     });
     Ok(Answer::data(built.unwrap_or([0; IDENTIFY_SIZE])))

@@ -10,6 +10,7 @@ use nvme_wire::command::{BlockRange, DsmRange, Fuse, dsm_ranges, opcode};
 use nvme_wire::{IoCommand, Sqe, Status};
 
 use super::poll_group::{IoQueue, OpenNamespace};
+use super::sequences::{Sequence, Then};
 use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
@@ -55,16 +56,20 @@ fn transfer(
 }
 
 /// Starts any other command.
+#[inline(never)]
 fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<OpenNamespace>) -> Result<(), Status> {
     match plan(queue, slot, sqe, namespace)? {
-        Plan::Io { op, lba, blocks, bufs } => {
+        Plan::Io { op, lba, blocks } => {
             queue.begin(slot, namespace);
             let sink = Rc::clone(queue) as Rc<dyn IoSink>;
-            namespace.chan.submit(core, Io::new(op, lba, blocks, bufs, sink, u64::from(slot)));
+            namespace.chan.submit(core, Io::new(op, lba, blocks, Bufs::new(), sink, u64::from(slot)));
         }
         Plan::Unmap(ranges) => {
             queue.begin(slot, namespace);
             unmap(queue, core, slot, namespace, &ranges);
+        }
+        Plan::Sequence(sequence) => {
+            queue.spawn(core, slot, namespace, sequence.run(core.clone(), Rc::clone(queue), Rc::clone(namespace)))
         }
         Plan::Nothing => queue.refuse(core, slot, Status::SUCCESS),
     }
@@ -72,8 +77,9 @@ fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<
 }
 
 enum Plan {
-    Io { op: IoOp, lba: u64, blocks: u64, bufs: Bufs },
+    Io { op: IoOp, lba: u64, blocks: u64 },
     Unmap(Vec<DsmRange>),
+    Sequence(Sequence),
     Nothing,
 }
 
@@ -95,14 +101,23 @@ fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Res
     match IoCommand::parse(sqe).map_err(Status::with_dnr)? {
         IoCommand::Compare(range) => {
             let bufs = transfer_bufs(queue, slot, &range, num_blocks, namespace.block_shift, false)?;
-            Ok(Plan::Io { op: IoOp::Compare, lba: range.slba, blocks: u64::from(range.blocks), bufs })
+            Ok(Plan::Sequence(Sequence { ranges: vec![range], then: Then::Compare(bufs[0].clone()) }))
         }
-        IoCommand::Flush => Ok(Plan::Io { op: IoOp::Flush, lba: 0, blocks: num_blocks, bufs: Bufs::new() }),
+        IoCommand::Verify(range) => {
+            check_range(&range, num_blocks)?;
+            Ok(Plan::Sequence(Sequence { ranges: vec![range], then: Then::Nothing }))
+        }
+        IoCommand::Copy { format: 1.., .. } => Err(Status::INVALID_FIELD),
+        IoCommand::Copy { sdlba, ranges, fua, .. } => {
+            let data = queue.conn.session().data(slot).map(|data| data.to_vec()).unwrap_or_default();
+            Sequence::copy(&data, ranges, sdlba, fua, num_blocks).map(Plan::Sequence)
+        }
+        IoCommand::Flush => Ok(Plan::Io { op: IoOp::Flush, lba: 0, blocks: num_blocks }),
         IoCommand::WriteZeroes { deallocate: true, .. } => Err(Status::INVALID_FIELD),
         IoCommand::WriteZeroes { range, .. } => {
             check_range(&range, num_blocks)?;
             let (lba, blocks) = (range.slba, u64::from(range.blocks));
-            Ok(Plan::Io { op: IoOp::WriteZeroes, lba, blocks, bufs: Bufs::new() })
+            Ok(Plan::Io { op: IoOp::WriteZeroes, lba, blocks })
         }
         IoCommand::DatasetManagement { deallocate: false, .. } => Ok(Plan::Nothing),
         IoCommand::DatasetManagement { ranges, .. } => plan_unmap(queue, slot, ranges, num_blocks),
@@ -110,10 +125,11 @@ fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Res
     }
 }
 
-fn check_range(range: &BlockRange, num_blocks: u64) -> Result<(), Status> {
+pub(super) fn check_range(range: &BlockRange, num_blocks: u64) -> Result<(), Status> {
     if range.end().is_none_or(|end| end > num_blocks) { Err(Status::LBA_OUT_OF_RANGE) } else { Ok(()) }
 }
 
+#[inline]
 fn transfer_bufs(
     queue: &IoQueue,
     slot: u16,

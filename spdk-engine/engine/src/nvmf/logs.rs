@@ -48,7 +48,7 @@ fn io_page(controller: &Controller, nsid: u32, page: &GetLogPage) -> Result<Vec<
     Ok(match page.lid {
         lid::SUPPORTED => supported(controller),
         lid::ERROR => vec![0; ERROR_ENTRIES * ErrorEntry::SIZE],
-        lid::HEALTH => HealthLog::default().encode().to_vec(),
+        lid::HEALTH => health(controller).encode().to_vec(),
         lid::FIRMWARE_SLOT => firmware_slots(),
         lid::CHANGED_NAMESPACES => changed_namespaces(&controller.events.take_changed()).to_vec(),
         lid::EFFECTS => EffectsLog::target(identify::optional_commands(controller)).encode().to_vec(),
@@ -71,6 +71,19 @@ fn supported(controller: &Controller) -> Vec<u8> {
         lid::MI_EFFECTS,
     ];
     supported_log_pages(ids.into_iter().chain(ana)).to_vec()
+}
+
+/// What the devices of all namespaces have counted.
+fn health(controller: &Controller) -> HealthLog {
+    const DATA_UNIT_BYTES: u64 = 512 * 1000;
+    let mut log = HealthLog { available_spare: 100, ..HealthLog::default() };
+    for counts in controller.subsystem.namespace_uses().iter().map(|namespace| namespace.entry.stats.total()) {
+        log.data_units_read += u128::from(counts.read.bytes.div_ceil(DATA_UNIT_BYTES));
+        log.data_units_written += u128::from(counts.write.bytes.div_ceil(DATA_UNIT_BYTES));
+        log.host_reads += u128::from(counts.read.ops);
+        log.host_writes += u128::from(counts.write.ops);
+    }
+    log
 }
 
 fn firmware_slots() -> Vec<u8> {

@@ -5,7 +5,7 @@
 //! | [`target`], [`subsystem`] | subsystems, listening sockets, hosts, namespaces | control |
 //! | [`connect`] | connections up to their Connect | control |
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`], [`events`], [`discovery`] | admin queues | control |
-//! | [`poll_group`], [`io`] | I/O queues | data |
+//! | [`poll_group`], [`io`], `sequences` | I/O queues | data |
 //! | [`session`] | the PDU state machine, without I/O | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
 //! | [`conn`] | a socket and its session | both |
@@ -41,6 +41,7 @@ pub mod options;
 pub mod poll_group;
 pub mod queues;
 mod rpc;
+mod sequences;
 pub mod session;
 pub mod subsystem;
 pub mod target;

@@ -284,6 +284,19 @@ impl IoQueue {
         self.running.set(self.running.get() + 1);
     }
 
+    /// Executes a command as a task.
+    pub fn spawn(
+        self: &Rc<Self>,
+        core: &Core,
+        slot: u16,
+        namespace: &Rc<OpenNamespace>,
+        work: impl Future<Output = Result<(), Status>> + 'static,
+    ) {
+        self.begin(slot, namespace);
+        let (queue, there) = (Rc::clone(self), core.clone());
+        core.spawn(async move { queue.finish(&there, slot, work.await.err().unwrap_or(Status::SUCCESS)) });
+    }
+
     /// A command booked by [`Self::begin`] has ended.
     pub fn finish(self: &Rc<Self>, core: &Core, slot: u16, status: IoStatus) {
         let namespace = self.started.borrow_mut().get_mut(usize::from(slot)).and_then(Option::take);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use nvme_wire::command::{BlockRange, DsmRange, Fuse};
+use nvme_wire::command::{BlockRange, CopyRange, DsmRange, Fuse};
 use nvme_wire::{IoCommand, Sgl, Status};
 
 use super::engine::{BLOCKS, Engine};
@@ -89,7 +89,7 @@ fn refusals() {
     assert_eq!(status(IoCommand::Read(range(0, 1)), 2, 512), Status::INVALID_NAMESPACE.with_dnr());
     assert_eq!(status(IoCommand::Read(range(0, 1)), 0, 512), Status::INVALID_NAMESPACE.with_dnr());
     assert_eq!(status(IoCommand::Flush, u32::MAX, 0), Status::INVALID_NAMESPACE.with_dnr());
-    assert_eq!(status(IoCommand::Verify(range(0, 1)), 1, 0), Status::INVALID_OPCODE.with_dnr());
+    assert_eq!(status(IoCommand::Verify(past_end), 1, 0), Status::LBA_OUT_OF_RANGE);
     let fused = IoCommand::Compare(range(0, 1)).to_sqe(0, 1, Sgl::transport(512)).with_fuse(Fuse::First);
     assert_eq!(queue.run(fused, &[0; 512]).0.status(), Status::INVALID_FIELD);
     let (_, data) = queue.io(IoCommand::Read(range(0, 1)), 4096, &[]);
@@ -129,4 +129,28 @@ fn what_waited_for_buffers_is_executed_without_another_word_from_the_host() {
     gate.open();
     let ended: BTreeSet<u16> = cids.iter().map(|_| queue.wait().unwrap().0.cid.get()).collect();
     assert_eq!(ended, cids);
+}
+
+#[test]
+fn a_copy_gathers_its_ranges_or_touches_nothing() {
+    let engine = Engine::with_namespace();
+    let controller = Controller::connect(engine.addr);
+    let mut queue = controller.io_queue(1);
+    let source = [pattern(1, 256), pattern(2, 256)].concat();
+    for (lba, half) in [0, 256].into_iter().zip(source.chunks(131_072)) {
+        queue.io(IoCommand::Write(range(lba, 256)), 131_072, half);
+    }
+    let mut copy = |sdlba, from: &[(u64, u16)]| {
+        let data: Vec<u8> =
+            from.iter().flat_map(|&(slba, blocks)| CopyRange { slba, nlb: blocks - 1 }.encode()).collect();
+        let command = IoCommand::Copy { sdlba, ranges: from.len() as u16, format: 0, fua: true };
+        queue.io(command, data.len() as u32, &data).0.status()
+    };
+    assert_eq!(copy(1000, &[(500, 3), (1, 300)]), Status::SUCCESS);
+    assert_eq!(copy(1000, &[(0, 1), (BLOCKS, 1)]), Status::LBA_OUT_OF_RANGE);
+    assert_eq!(copy(u64::MAX, &[(0, 2)]), Status::LBA_OUT_OF_RANGE);
+    assert_eq!(copy(1000, &[(999, 2)]), Status::INVALID_FIELD);
+    assert_eq!(copy(1000, &[(0, 1); 129]), Status::COMMAND_SIZE_LIMIT_EXCEEDED);
+    let copied = [read(&mut queue, 1000, 256), read(&mut queue, 1256, 48)].concat();
+    assert!(copied == [&source[500 * 512..503 * 512], &source[512..301 * 512], &[0; 512]].concat());
 }

@@ -1,0 +1,80 @@
+//! Commands that are made of reads and writes, and so work on every device: Compare, Verify, Copy (NVM 1.0, 3.2).
+//!
+//! *Invariants.* All ranges are checked before the first I/O. A command holds one buffer of at most a transfer, and counts as executing
+//! until its last I/O has ended; it begins no other once its connection is closed.
+//!
+//! *When things fail.* The first error is the answer; a Copy may have written a part by then.
+
+use std::rc::Rc;
+
+use addax_hugepages::{Buf, BufSlice};
+use nvme_wire::Status;
+use nvme_wire::command::{BlockRange, CopyRange, copy_ranges};
+use smallvec::smallvec;
+
+use super::io::check_range;
+use super::poll_group::{IoQueue, OpenNamespace};
+use crate::bdev::IoOp;
+use crate::bdev::awaited::{PIECE_BYTES, pieces, try_run};
+use crate::reactor::Core;
+
+/// Source ranges of one Copy, and blocks of all of them together.
+pub const COPY_RANGES_MAX: u8 = 128;
+pub const COPY_BLOCKS_MAX: u16 = u16::MAX;
+
+/// Ranges that are read in order.
+pub struct Sequence {
+    pub ranges: Vec<BlockRange>,
+    pub then: Then,
+}
+
+/// What becomes of what was read.
+pub enum Then {
+    Nothing,
+    Compare(BufSlice),
+    Write { lba: u64, fua: bool },
+}
+
+impl Sequence {
+    /// A Copy of the `count` ranges in `data`, within a namespace of `num_blocks`.
+    pub fn copy(data: &[u8], count: u16, lba: u64, fua: bool, num_blocks: u64) -> Result<Self, Status> {
+        if data.len() < usize::from(count) * CopyRange::SIZE {
+            return Err(Status::DATA_SGL_LENGTH_INVALID);
+        }
+        let ranges: Vec<_> =
+            copy_ranges(data, count).map(|range| BlockRange::new(range.slba, range.blocks())).collect();
+        let to = BlockRange::new(lba, ranges.iter().map(|range| range.blocks).sum());
+        if count > COPY_RANGES_MAX.into() || to.blocks > COPY_BLOCKS_MAX.into() {
+            return Err(Status::COMMAND_SIZE_LIMIT_EXCEEDED);
+        }
+        ranges.iter().chain([&to]).try_for_each(|range| check_range(range, num_blocks))?;
+        // A host sends a command again after a lost connection: it would copy what the first attempt has overwritten.
+        if ranges.iter().any(|from| Some(from.slba) < to.end() && Some(to.slba) < from.end()) {
+            return Err(Status::INVALID_FIELD);
+        }
+        Ok(Self { ranges, then: Then::Write { lba, fua } })
+    }
+
+    pub async fn run(self, core: Core, queue: Rc<IoQueue>, namespace: Rc<OpenNamespace>) -> Result<(), Status> {
+        let (chan, shift) = (&namespace.chan, namespace.block_shift);
+        let mut done = 0;
+        for (from, blocks) in
+            self.ranges.iter().flat_map(|range| pieces((range.slba, range.blocks.into()), PIECE_BYTES >> shift))
+        {
+            let data = Buf::alloc_unpooled((blocks << shift) as usize).into_slice();
+            try_run(&core, chan, IoOp::Read, (from, blocks), smallvec![data.clone()]).await?;
+            match &self.then {
+                _ if !queue.conn.is_open() => return Err(Status::ABORTED_SQ_DELETION),
+                Then::Nothing => {}
+                Then::Compare(with)
+                    if with.slice((done << shift) as usize..).slice(..data.len()).to_vec() == data.to_vec() => {}
+                Then::Compare(_) => return Err(Status::COMPARE_FAILURE),
+                &Then::Write { lba, fua } => {
+                    try_run(&core, chan, IoOp::Write { fua }, (lba + done, blocks), smallvec![data]).await?
+                }
+            }
+            done += blocks;
+        }
+        Ok(())
+    }
+}
