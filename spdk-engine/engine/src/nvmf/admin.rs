@@ -86,7 +86,7 @@ fn dispatch(
     match AdminCommand::parse(sqe)? {
         AdminCommand::Identify(identify) => identify::answer(controller, nsid, &identify, room),
         AdminCommand::GetLogPage(page) => logs::answer(controller, nsid, &page, room),
-        AdminCommand::GetFeatures(get) => features::get(controller, &get),
+        AdminCommand::GetFeatures(get) => features::get(controller, nsid, &get),
         AdminCommand::SetFeatures(set) => features::set(controller, core, sqe, &set, sent),
         AdminCommand::Abort { .. } | AdminCommand::AsyncEventRequest | AdminCommand::KeepAlive if nsid != 0 => {
             Err(Status::INVALID_FIELD)

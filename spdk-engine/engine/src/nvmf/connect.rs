@@ -220,6 +220,7 @@ impl Greeter {
         let adoption = Adoption {
             key: queue.key,
             subsystem: subsystem.id,
+            host: uuid::Uuid::from_bytes(controller.hostid()),
             keys: subsystem.keys_of(&request.host).unwrap_or_default(),
             namespaces: subsystem.namespace_uses(),
             ana: subsystem.config.ana_reporting.then(|| Arc::clone(controller.ana())),

@@ -46,11 +46,12 @@ impl Features {
 }
 
 /// Get Features.
-pub fn get(controller: &Controller, get: &GetFeatures) -> Result<Answer, Status> {
+pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answer, Status> {
     let features = &controller.features;
     if controller.is_discovery() && !matches!(get.fid, fid::ASYNC_EVENT_CONFIG | fid::KEEP_ALIVE_TIMER) {
         return Err(Status::INVALID_FIELD);
     }
+    let keeper = || controller.subsystem.keeper(nsid).ok_or(Status::INVALID_FIELD);
     let dw0 = match get.fid {
         fid::ARBITRATION => features.arbitration.get(),
         fid::POWER_MANAGEMENT => features.power.get(),
@@ -62,6 +63,8 @@ pub fn get(controller: &Controller, get: &GetFeatures) -> Result<Answer, Status>
         fid::WRITE_ATOMICITY => features.write_atomicity.get(),
         fid::ASYNC_EVENT_CONFIG => controller.events.config().0,
         fid::KEEP_ALIVE_TIMER => controller.keep_alive_ms(),
+        fid::RESERVATION_MASK => keeper().map(|_| controller.inbox.borrow().masks.get(&nsid).copied().unwrap_or(0))?,
+        fid::RESERVATION_PERSISTENCE => keeper()?.state().persists.into(),
         fid::HOST_BEHAVIOR => {
             let (acre, lbafee) = (features.acre.get().into(), features.lbafee.get().into());
             let behavior = HostBehavior { acre, lbafee, ..HostBehavior::default() };
@@ -94,7 +97,12 @@ pub fn set(
     if controller.is_discovery() && !matches!(set.fid, fid::ASYNC_EVENT_CONFIG | fid::KEEP_ALIVE_TIMER) {
         return Err(Status::INVALID_FIELD);
     }
-    check_nsid(controller, sqe.nsid.get())?;
+    match set.fid {
+        fid::RESERVATION_MASK => return set_mask(controller, sqe.nsid.get(), set.cdw11),
+        // Reservation Register changes it.
+        fid::RESERVATION_PERSISTENCE => return Err(Status::FEATURE_NOT_CHANGEABLE),
+        _ => check_nsid(controller, sqe.nsid.get())?,
+    }
     let (features, value) = (&controller.features, set.cdw11);
     match set.fid {
         fid::ARBITRATION => features.arbitration.set(value),
@@ -123,6 +131,17 @@ fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
         nsid if nsid > max => Err(Status::INVALID_NAMESPACE),
         _ => Err(Status::FEATURE_NOT_NAMESPACE_SPECIFIC),
     }
+}
+
+fn set_mask(controller: &Controller, nsid: u32, mask: u32) -> Result<Answer, Status> {
+    if nsid != NSID_ALL && controller.subsystem.keeper(nsid).is_none() {
+        return Err(Status::INVALID_FIELD);
+    }
+    controller.subsystem.with_namespaces(|all| {
+        let meant = all.keys().filter(|one| [**one, NSID_ALL].contains(&nsid));
+        controller.inbox.borrow_mut().masks.extend(meant.map(|one| (*one, mask)));
+    });
+    Ok(Answer::Done(Completion::dw0(0)))
 }
 
 fn set_queues(controller: &Controller, value: u32) -> Result<Answer, Status> {

@@ -68,9 +68,11 @@ pub fn optional_commands(controller: &Controller) -> u16 {
         .subsystem
         .with_namespaces(|all| all.values().map(|n| n.info().io_types).fold(everything, IoTypes::and));
     let bit = |has: bool, bit: u16| if has { bit } else { 0 };
+    let reserves = controller.subsystem.with_namespaces(|all| all.values().any(|n| n.keeper.is_some()));
     // Write zeroes is emulated for every device that can be written.
     oncs::COMPARE
         | oncs::VERIFY
+        | bit(reserves, oncs::RESERVATIONS)
         | bit(common.unmap, oncs::DATASET_MANAGEMENT)
         | bit(common.write, oncs::WRITE_ZEROES | oncs::COPY)
 }
@@ -111,6 +113,10 @@ fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
     }
 }
 
+fn rescap(namespace: &Namespace) -> u8 {
+    namespace.keeper.as_ref().map_or(0, |keeper| keeper.capabilities())
+}
+
 fn ana_group(controller: &Controller, namespace: &Namespace) -> u32 {
     if controller.subsystem.config.ana_reporting { namespace.ana_group } else { 0 }
 }
@@ -136,8 +142,7 @@ fn namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
         if takes_hashes(namespace.bdev().as_ref()) {
             (data.vendor_hash, data.vendor_hash_bytes) = (hash::ANNOUNCED, HASH_BYTES_MAX);
         }
-        // Reservations are not offered.
-        data.rescap = 0;
+        data.rescap = rescap(namespace);
         (data.mssrl, data.mcl, data.msrc) = (COPY_BLOCKS_MAX, COPY_BLOCKS_MAX.into(), COPY_RANGES_MAX - 1);
         data.encode()
     });
@@ -185,7 +190,8 @@ fn independent_namespace(controller: &Controller, nsid: u32) -> Result<Answer, S
     check_nsid(controller, nsid)?;
     let built = with_namespace(controller, nsid, |namespace| {
         let (nmic, anagrpid) = (nvme_wire::namespace::NMIC_SHARED, ana_group(controller, namespace));
-        IndependentNamespaceData { nmic, anagrpid, nstat: NSTAT_READY, ..Default::default() }.encode()
+        IndependentNamespaceData { nmic, anagrpid, rescap: rescap(namespace), nstat: NSTAT_READY, ..Default::default() }
+            .encode()
     });
     Ok(Answer::data(built.unwrap_or([0; IDENTIFY_SIZE])))
 }

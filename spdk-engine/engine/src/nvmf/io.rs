@@ -10,6 +10,7 @@ use nvme_wire::command::{BlockRange, DsmRange, Fuse, dsm_ranges, opcode};
 use nvme_wire::{IoCommand, Sqe, Status};
 
 use super::poll_group::{IoQueue, OpenNamespace};
+use super::reservation;
 use super::sequences::{Sequence, Then};
 use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
@@ -71,6 +72,10 @@ fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<
         Plan::Sequence(sequence) => {
             queue.spawn(core, slot, namespace, sequence.run(core.clone(), Rc::clone(queue), Rc::clone(namespace)))
         }
+        Plan::Reservation(command) => {
+            let work = reservation::execute(core.clone(), Rc::clone(queue), slot, sqe.nsid.get(), command);
+            queue.spawn(core, slot, namespace, work);
+        }
         Plan::Nothing => queue.refuse(core, slot, Status::SUCCESS),
     }
     Ok(())
@@ -80,6 +85,7 @@ enum Plan {
     Io { op: IoOp, lba: u64, blocks: u64 },
     Unmap(Vec<DsmRange>),
     Sequence(Sequence),
+    Reservation(IoCommand),
     Nothing,
 }
 
@@ -91,6 +97,14 @@ fn check(queue: &IoQueue, sqe: &Sqe) -> Result<Rc<OpenNamespace>, Status> {
     let refusal = queue.ana.as_ref().and_then(|ana| ana.get(namespace.ana_group.get()).refusal());
     if let Some(status) = refusal {
         return Err(status);
+    }
+    if namespace
+        .reservations
+        .borrow()
+        .as_ref()
+        .is_some_and(|state| reservation::conflicts(state, queue.host, sqe.opcode))
+    {
+        return Err(Status::RESERVATION_CONFLICT.with_dnr());
     }
     // Compare-and-write is not offered (FUSES 0): without a lock on the range it would not be atomic.
     if sqe.fuse() != Fuse::Normal { Err(Status::INVALID_FIELD) } else { Ok(namespace) }
@@ -121,6 +135,10 @@ fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Res
         }
         IoCommand::DatasetManagement { deallocate: false, .. } => Ok(Plan::Nothing),
         IoCommand::DatasetManagement { ranges, .. } => plan_unmap(queue, slot, ranges, num_blocks),
+        command @ (IoCommand::ReservationRegister(_)
+        | IoCommand::ReservationReport { .. }
+        | IoCommand::ReservationAcquire(_)
+        | IoCommand::ReservationRelease(_)) => Ok(Plan::Reservation(command)),
         _ => Err(Status::INVALID_OPCODE.with_dnr()),
     }
 }

@@ -8,6 +8,7 @@
 //! | [`poll_group`], [`io`], `sequences` | I/O queues | data |
 //! | [`session`] | the PDU state machine, without I/O | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
+//! | [`reservation`] | who holds a namespace | both |
 //! | [`conn`] | a socket and its session | both |
 //! | [`queues`], [`ana`], [`wait`], [`log_limit`] | what both sides share | both |
 //! | [`rpc`] | `nvmf_*` methods, saved configuration | control |
@@ -40,6 +41,7 @@ pub mod logs;
 pub mod options;
 pub mod poll_group;
 pub mod queues;
+pub mod reservation;
 mod rpc;
 mod sequences;
 pub mod session;

@@ -19,12 +19,14 @@ use std::sync::Arc;
 use addax_hugepages::BufSlice;
 use futures::channel::oneshot;
 use nvme_wire::Status;
+use uuid::Uuid;
 
 use super::ana::AnaStates;
 use super::auth::{Gate, HostKeys};
 use super::conn::{Conn, Owner};
 use super::io;
 use super::queues::{self, QueueKey};
+use super::reservation::Reservations;
 use super::session::Session;
 use super::wait::Waiters;
 use crate::bdev::registry::Entry;
@@ -42,6 +44,7 @@ pub struct NamespaceUse {
     pub nsid: u32,
     pub entry: Arc<Entry>,
     pub ana_group: u32,
+    pub reservations: Option<Arc<Reservations>>,
 }
 
 /// An I/O queue on its way to its data core: a connection whose Connect was accepted and is to be answered there.
@@ -50,6 +53,7 @@ pub struct Adoption {
     pub key: QueueKey,
     pub subsystem: u64,
     pub keys: HostKeys,
+    pub host: Uuid,
     pub namespaces: Vec<NamespaceUse>,
     pub ana: Option<Arc<AnaStates>>,
     pub stream: Box<dyn Stream>,
@@ -90,6 +94,7 @@ pub struct OpenNamespace {
     pub chan: Chan,
     pub block_shift: u32,
     pub ana_group: Cell<u32>,
+    pub reservations: RefCell<Option<Arc<Reservations>>>,
     running: Cell<u32>,
     idle: Waiters,
 }
@@ -105,7 +110,14 @@ impl OpenNamespace {
         };
         let block_shift = chan.bdev().info().block_size.trailing_zeros();
         let ana_group = Cell::new(namespace.ana_group);
-        Some(Rc::new(Self { chan, block_shift, ana_group, running: Cell::new(0), idle: Waiters::default() }))
+        Some(Rc::new(Self {
+            chan,
+            block_shift,
+            ana_group,
+            reservations: namespace.reservations.clone().into(),
+            running: Cell::new(0),
+            idle: Waiters::default(),
+        }))
     }
 }
 
@@ -134,6 +146,7 @@ pub fn adopt(core: &Core, adoption: Adoption) {
     let conn = Conn::new(adoption.stream, adoption.session);
     let queue = Rc::new(IoQueue {
         key: adoption.key,
+        host: adoption.host,
         gate: Gate::new(core, &conn, adoption.keys),
         conn: Rc::clone(&conn),
         table,
@@ -181,6 +194,13 @@ pub fn set_ana_group(core: &Core, subsystem: u64, nsid: u32, group: u32) {
     let table = self::group(core).tables.borrow().get(&subsystem).cloned();
     if let Some(namespace) = table.and_then(|table| table.get(nsid)) {
         namespace.ana_group.set(group);
+    }
+}
+
+/// Says what commands for a namespace are checked against on this core from now on.
+pub fn set_reservations(core: &Core, subsystem: u64, nsid: u32, state: Option<Arc<Reservations>>) {
+    if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
+        namespace.reservations.replace(state);
     }
 }
 
@@ -258,7 +278,9 @@ struct Settling {
 
 /// An I/O queue.
 pub struct IoQueue {
-    key: QueueKey,
+    pub key: QueueKey,
+    /// The host's identifier.
+    pub host: Uuid,
     pub conn: Rc<Conn>,
     pub gate: Rc<Gate>,
     pub table: Rc<NamespaceTable>,

@@ -29,6 +29,11 @@ pub fn sent(core: &Core, key: QueueKey, controller: &Rc<Controller>, qid: u16) {
     core.local(Owners::default).0.borrow_mut().insert(key, (Rc::downgrade(controller), qid));
 }
 
+/// Control core: whose a queue is.
+pub fn controller(core: &Core, key: QueueKey) -> Option<Rc<Controller>> {
+    core.local(Owners::default).0.borrow().get(&key)?.0.upgrade()
+}
+
 /// Data core: a queue has ended and drained.
 pub fn gone(core: &Core, key: QueueKey) {
     core.post(CONTROL, move |core| {

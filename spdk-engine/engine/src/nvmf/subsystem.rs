@@ -24,6 +24,7 @@ use super::ana::AnaStates;
 use super::auth::HostKeys;
 use super::controller::Controller;
 use super::poll_group::{self, NamespaceUse};
+use super::reservation::Keeper;
 use super::wait::Waiters;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
 use crate::bdev::{Bdev, BdevError, BdevInfo};
@@ -77,6 +78,7 @@ pub struct Namespace {
     pub eui64: [u8; 8],
     pub uuid: Uuid,
     pub ana_group: u32,
+    pub keeper: Option<Rc<Keeper>>,
 }
 
 impl Namespace {
@@ -93,7 +95,12 @@ impl Namespace {
     }
 
     fn to_use(&self) -> NamespaceUse {
-        NamespaceUse { nsid: self.nsid, entry: Arc::clone(self.desc.entry()), ana_group: self.ana_group }
+        NamespaceUse {
+            nsid: self.nsid,
+            entry: Arc::clone(self.desc.entry()),
+            ana_group: self.ana_group,
+            reservations: self.keeper.as_deref().and_then(Keeper::in_force),
+        }
     }
 }
 
@@ -107,6 +114,8 @@ pub struct NamespaceParams {
     pub eui64: Option<[u8; 8]>,
     pub uuid: Option<Uuid>,
     pub ana_group: Option<u32>,
+    /// Where reservations persist.
+    pub ptpl_file: Option<std::path::PathBuf>,
 }
 
 /// Why a change of a subsystem was refused.
@@ -311,6 +320,12 @@ impl Subsystem {
         look(&self.namespaces.borrow())
     }
 
+    /// Who keeps the reservations of a namespace.
+    #[must_use]
+    pub fn keeper(&self, nsid: u32) -> Option<Rc<Keeper>> {
+        self.namespaces.borrow().get(&nsid)?.keeper.clone()
+    }
+
     /// What a data core has to know of the namespaces.
     #[must_use]
     pub fn namespace_uses(&self) -> Vec<NamespaceUse> {
@@ -355,6 +370,7 @@ impl Subsystem {
         let desc = registry.open(&params.bdev_name, Access::Exclusive(CLAIM), listener)?;
         let uuid = params.uuid.unwrap_or(desc.entry().bdev.info().uuid);
         let namespace = Namespace {
+            keeper: Keeper::open(&*desc.entry().bdev, params.ptpl_file)?,
             nsid,
             nguid: params.nguid.unwrap_or(*uuid.as_bytes()),
             eui64: params.eui64.unwrap_or_default(),

@@ -87,6 +87,9 @@ fn namespace_params(nqn: &str, namespace: &Namespace, ana: bool) -> Value {
         inner["eui64"] = json!(hex_upper(&namespace.eui64));
     }
     inner["uuid"] = json!(namespace.uuid.to_string());
+    if let Some(file) = namespace.keeper.as_ref().and_then(|keeper| keeper.file.as_ref()) {
+        inner["ptpl_file"] = json!(file.display().to_string());
+    }
     if ana {
         inner["anagrpid"] = json!(namespace.ana_group);
     }

@@ -55,8 +55,8 @@ pub fn register(methods: &mut Methods) {
         let Add { nqn, tgt_name, namespace } = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
-        if namespace.ptpl_file.is_some() || namespace.no_auto_visible {
-            tracing::warn!("namespace refused: persistent reservations and per-host visibility are not supported");
+        if namespace.no_auto_visible {
+            tracing::warn!("namespace refused: per-host visibility is not supported");
             return Err(invalid_parameters());
         }
         let params = NamespaceParams {
@@ -66,6 +66,7 @@ pub fn register(methods: &mut Methods) {
             eui64: identifier(namespace.eui64.as_deref(), "eui64")?,
             uuid: namespace.uuid,
             ana_group: namespace.anagrpid,
+            ptpl_file: namespace.ptpl_file.map(Into::into),
         };
         let nsid = subsystem.add_namespace(app.core(), target.registry(), params).await.map_err(|e| refused(&e))?;
         Ok(json!(nsid))

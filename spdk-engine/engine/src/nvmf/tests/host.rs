@@ -125,7 +125,11 @@ impl Queue {
     pub fn connect_as(&mut self, host: &str, nqn: &str, qid: u16, cntlid: u16, kato_ms: u32) -> Cqe {
         let command = Connect { recfmt: 0, qid, sqsize: 31, cattr: 0, kato_ms };
         let data = ConnectData {
-            hostid: [7; 16],
+            hostid: if host == HOST {
+                [7; 16]
+            } else {
+                uuid::Uuid::new_v5(&uuid::Uuid::nil(), host.as_bytes()).into_bytes()
+            },
             cntlid,
             subnqn: NulPadded::new(nqn).unwrap(),
             hostnqn: NulPadded::new(host).unwrap(),

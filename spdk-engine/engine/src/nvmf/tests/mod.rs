@@ -6,4 +6,5 @@ mod fences;
 mod hash;
 mod host;
 mod io;
+mod reservations;
 mod strangers;

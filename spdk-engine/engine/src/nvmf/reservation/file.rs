@@ -1,0 +1,67 @@
+//! Reservations that persist: SPDK's `ptpl_file`, replaced as a whole and durable before it counts. One that cannot be read, or that is
+//! another device's, is an error, never an absence: hosts that were fenced would write again.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+use nvme_wire::reservation::ReservationType;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::rules::{Registrant, Reservations};
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    ptpl: bool,
+    #[serde(default)]
+    rtype: u8,
+    #[serde(default)]
+    crkey: u64,
+    bdev_uuid: String,
+    #[serde(default)]
+    holder_uuid: String,
+    #[serde(default)]
+    registrants: Vec<Registrant>,
+}
+
+pub fn load(path: &Path, device: Uuid) -> io::Result<Reservations> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        read => read?,
+    };
+    // SPDK empties the file when nothing is to persist.
+    let stored = (!bytes.is_empty()).then(|| serde_json::from_slice::<Stored>(&bytes)).transpose()?;
+    let Some(stored) = stored.filter(|stored| stored.ptpl) else { return Ok(Reservations::default()) };
+    if stored.bdev_uuid.parse() != Ok(device) {
+        return Err(io::Error::other(format!("bdev_uuid {}: the device is {device}", stored.bdev_uuid)));
+    }
+    let holder =
+        stored.registrants.iter().map(|one| one.host_uuid).find(|host| stored.holder_uuid.parse() == Ok(*host));
+    let held = ReservationType::from_raw(stored.rtype).ok().zip(holder);
+    if held.is_none() && stored.rtype != 0 {
+        let Stored { rtype, holder_uuid, .. } = stored;
+        return Err(io::Error::other(format!(
+            "rtype {rtype} of holder_uuid {holder_uuid:?}: 1 to 6 of a registrant is allowed"
+        )));
+    }
+    Ok(Reservations { generation: 0, persists: true, registrants: stored.registrants, held })
+}
+
+pub fn store(path: &Path, device: Uuid, state: &Reservations) -> io::Result<()> {
+    let (kind, holder) = state.held.unzip();
+    let stored = Stored {
+        ptpl: state.persists,
+        rtype: kind.map_or(0, ReservationType::raw),
+        crkey: holder.and_then(|holder| state.key_of(holder)).unwrap_or(0),
+        bdev_uuid: device.to_string(),
+        holder_uuid: holder.map(|holder| holder.to_string()).unwrap_or_default(),
+        registrants: state.registrants.clone(),
+    };
+    let beside = path.with_added_extension("new");
+    let mut file = File::create(&beside)?;
+    file.write_all(&serde_json::to_vec(&stored)?)?;
+    file.sync_all()?;
+    fs::rename(beside, path)?;
+    File::open(path.with_file_name("."))?.sync_all()
+}

@@ -1,0 +1,200 @@
+//! Reservations: hosts that share a namespace fence each other.
+//!
+//! *Flow.* A command goes from its data core to the namespace's [`Keeper`] on the control core: `rules` → `file` → every data core →
+//! notifications → the answer. Data cores check I/O against their own copy.
+//!
+//! *Invariants.* One change at a time for each namespace. It is durable, if it persists, and known to every core before it is answered;
+//! Preempt and Abort also waits for all that the preempted hosts had begun. A device that other processes may serve has no
+//! reservations: those would not know of them.
+//!
+//! *When things fail.* A change that cannot be stored in time is answered with an error and not made; after a restart it may count.
+
+mod file;
+mod inbox;
+mod rules;
+
+use std::cell::{Cell, RefCell};
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures::future::join_all;
+use nvme_wire::command::opcode::io;
+use nvme_wire::fabrics::CNTLID_DYNAMIC;
+use nvme_wire::features::AsyncEvent;
+use nvme_wire::namespace::rescap;
+use nvme_wire::reservation::{
+    AcquireAction, AcquireData, RegisteredController, ReleaseData, ReportHeader, notification,
+};
+use nvme_wire::{IoCommand, Status};
+use uuid::Uuid;
+
+use super::poll_group::{self, IoQueue};
+use super::queues::{self, QueueRef};
+use super::subsystem::Subsystem;
+use super::wait::Waiters;
+use crate::bdev::{Bdev, BdevError};
+use crate::reactor::driver::{NANOS_PER_S, Nanos};
+use crate::reactor::{CONTROL, Core, worker};
+pub use inbox::Inbox;
+use rules::Notices;
+pub use rules::Reservations;
+
+/// Deadline of each wait of a change.
+const WAIT_NS: Nanos = 10 * NANOS_PER_S;
+
+/// Whether a reservation keeps a host from a command. What is not known to read counts as a write.
+pub fn conflicts(state: &Reservations, host: Uuid, opcode: u8) -> bool {
+    match opcode {
+        io::RESERVATION_REGISTER | io::RESERVATION_REPORT | io::RESERVATION_ACQUIRE | io::RESERVATION_RELEASE => false,
+        _ => !state.allows(host, !matches!(opcode, io::READ | io::COMPARE | io::VERIFY | nvme_wire::hash::OPCODE)),
+    }
+}
+
+/// Data core: executes the reservation command in `slot`.
+pub async fn execute(core: Core, queue: Rc<IoQueue>, slot: u16, nsid: u32, command: IoCommand) -> Result<(), Status> {
+    let data = queue.conn.session().data(slot).cloned().ok_or(Status::DATA_SGL_LENGTH_INVALID)?;
+    let keys = match command {
+        IoCommand::ReservationReport { extended: false, .. } => return Err(Status::HOST_ID_FORMAT),
+        IoCommand::ReservationReport { .. } => Ok([0; 2]),
+        IoCommand::ReservationRelease(_) => ReleaseData::parse(&data.to_vec()).map(|data| [data.crkey, 0]),
+        // That of Register is laid out alike.
+        _ => AcquireData::parse(&data.to_vec()).map(|data| [data.crkey, data.prkey]),
+    };
+    let (keys, key, host) = (keys.map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?, queue.key, queue.host);
+    let decide = async move |core: Core| {
+        let subsystem = &queues::controller(&core, key).ok_or(Status::ABORTED_SQ_DELETION)?.subsystem;
+        let keeper = subsystem.keeper(nsid).ok_or(Status::INVALID_OPCODE.with_dnr())?;
+        if let IoCommand::ReservationReport { .. } = command {
+            return Ok(Some(report(&keeper.state(), subsystem)));
+        }
+        let notices = keeper.change(&core, subsystem, nsid, |state| state.after(host, command, keys)).await?;
+        let aborts = matches!(command, IoCommand::ReservationAcquire(acquire) if acquire.action == AcquireAction::PreemptAndAbort);
+        notify(&core, subsystem, nsid, &notices, aborts).await.map(|()| None)
+    };
+    if let Some(report) =
+        core.call_async(CONTROL, move |core| decide(core.clone())).await.ok_or(Status::INTERNAL_ERROR)??
+    {
+        data.fill(0);
+        data.copy_from(&report[..report.len().min(data.len())], 0);
+    }
+    Ok(())
+}
+
+async fn notify(core: &Core, subsystem: &Subsystem, nsid: u32, notices: &Notices, aborts: bool) -> Result<(), Status> {
+    let mut fenced = Vec::new();
+    for controller in subsystem.controllers() {
+        for (_, kind) in notices.iter().filter(|(host, _)| host.into_bytes() == controller.hostid()) {
+            if controller.inbox.borrow_mut().put(nsid, *kind) {
+                controller.raise(core, AsyncEvent::ReservationLog);
+            }
+            if aborts && *kind == notification::REGISTRATION_PREEMPTED {
+                fenced.extend(controller.queues());
+            }
+        }
+    }
+    let settle =
+        |(_, queue): (u16, QueueRef)| core.call_async(queue.core, move |core| poll_group::settle(core, queue.key));
+    core.timeout(WAIT_NS, join_all(fenced.into_iter().map(settle))).await.map(drop).ok_or(Status::COMMAND_INTERRUPTED)
+}
+
+fn report(state: &Reservations, subsystem: &Subsystem) -> Vec<u8> {
+    let header = ReportHeader {
+        generation: state.generation,
+        rtype: state.held.map_or(0, |(kind, _)| kind.raw()),
+        registered: state.registrants.len() as u16,
+        ptpls: state.persists.into(),
+    };
+    let controllers = subsystem.controllers();
+    let entries = state.registrants.iter().flat_map(|one| {
+        let hostid = one.host_uuid.into_bytes();
+        let cntlid = controllers.iter().find(|c| c.hostid() == hostid).map_or(CNTLID_DYNAMIC, |c| c.cntlid());
+        RegisteredController { cntlid, rcsts: state.is_holder(one.host_uuid).into(), rkey: one.rkey, hostid }.encode()
+    });
+    header.encode().into_iter().chain(entries).collect()
+}
+
+/// Owner of the reservations of one namespace, on the control core.
+#[derive(Debug)]
+pub struct Keeper {
+    pub file: Option<PathBuf>,
+    device: Uuid,
+    state: RefCell<Arc<Reservations>>,
+    busy: Cell<bool>,
+    idle: Waiters,
+}
+
+impl Keeper {
+    /// With what `file` has kept; none for a device that cannot have reservations.
+    pub fn open(bdev: &dyn Bdev, file: Option<PathBuf>) -> Result<Option<Rc<Self>>, BdevError> {
+        let device = bdev.info().uuid;
+        let state = match (&file, bdev.has_other_paths()) {
+            (None, true) => return Ok(None),
+            (None, false) => Reservations::default(),
+            (Some(path), true) => {
+                return Err(BdevError::Invalid {
+                    field: "ptpl_file",
+                    value: path.display().to_string(),
+                    allowed: "none for a mirror",
+                });
+            }
+            (Some(path), false) => {
+                file::load(path, device).map_err(|error| BdevError::io(path.display().to_string(), &error))?
+            }
+        };
+        Ok(Some(Rc::new(Self {
+            file,
+            device,
+            state: Arc::new(state).into(),
+            busy: Cell::new(false),
+            idle: Waiters::default(),
+        })))
+    }
+
+    pub fn state(&self) -> Arc<Reservations> {
+        Arc::clone(&self.state.borrow())
+    }
+
+    /// What I/O has to be checked against; none while nobody holds the namespace.
+    pub fn in_force(&self) -> Option<Arc<Reservations>> {
+        Some(self.state()).filter(|state| state.held.is_some())
+    }
+
+    /// RESCAP.
+    pub fn capabilities(&self) -> u8 {
+        rescap::ALL_TYPES | if self.file.is_some() { rescap::PERSIST } else { 0 }
+    }
+
+    async fn change(
+        self: &Rc<Self>,
+        core: &Core,
+        subsystem: &Subsystem,
+        nsid: u32,
+        decide: impl FnOnce(&Reservations) -> Result<(Reservations, Notices), Status>,
+    ) -> Result<Notices, Status> {
+        core.timeout(WAIT_NS, self.idle.until(|| !self.busy.get())).await.ok_or(Status::COMMAND_INTERRUPTED)?;
+        let (next, notices) = decide(&self.state())?;
+        if next.persists || self.state().persists {
+            let (path, device, next) = (self.file.clone().ok_or(Status::INVALID_FIELD)?, self.device, next.clone());
+            self.busy.set(true);
+            let stored = core.timeout(WAIT_NS, worker::FILES.run(move || file::store(&path, device, &next))).await;
+            self.busy.set(false);
+            self.idle.wake();
+            if let Err(error) = stored.flatten().unwrap_or(Err(std::io::ErrorKind::TimedOut.into())) {
+                tracing::error!(file = ?self.file, %error, "cannot store reservations");
+                return Err(Status::INTERNAL_ERROR);
+            }
+        }
+        // The number may be another namespace's by now.
+        subsystem.keeper(nsid).filter(|now| Rc::ptr_eq(now, self)).ok_or(Status::INVALID_NAMESPACE)?;
+        self.state.replace(Arc::new(next));
+        let tell = |to| {
+            let (id, state) = (subsystem.id, self.in_force());
+            core.call(to, move |core| poll_group::set_reservations(core, id, nsid, state))
+        };
+        core.timeout(WAIT_NS, join_all(core.data_cores().into_iter().map(tell)))
+            .await
+            .ok_or(Status::COMMAND_INTERRUPTED)?;
+        Ok(notices)
+    }
+}
