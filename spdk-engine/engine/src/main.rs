@@ -17,7 +17,7 @@ use addax_engine::rpc::framework::{InitGate, LOG_LEVELS, Logging};
 use addax_engine::rpc::server::Server;
 use addax_engine::rpc::{self, Methods};
 use addax_engine::start::{StartConfig, run};
-use addax_engine::{bdev, keyring, mirror, nvme, nvmf, raid};
+use addax_engine::{bdev, keyring, mirror, nbd, nvme, nvmf, raid};
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
 use blob_tool::BlobTool;
 use clap::{Parser, Subcommand};
@@ -147,6 +147,7 @@ fn all_methods() -> Rc<Methods> {
     rpc::bdev::register_examine_entry(&mut methods);
     bdev::qos::register(&mut methods);
     nvmf::register(&mut methods);
+    nbd::register(&mut methods);
     let methods = Rc::new(methods);
     let _ = cell.set(Rc::clone(&methods));
     methods

@@ -309,6 +309,12 @@ pub trait Channel {
     fn copy_now(&self, _from: u64, _to: u64, _blocks: u64) -> Option<IoStatus> {
         None
     }
+    /// Of the `most` blocks from `lba` on, how many at least are like the first, and whether that is a hole, which reads as zeroes.
+    /// Data is always a right answer.
+    fn extent(&self, _lba: u64, most: u64) -> (u64, bool) {
+        (most, false)
+    }
+
     /// Tells `watcher` of every change of the way to the medium from now on; a local medium has none.
     fn watch_path(&self, _core: &Core, _watcher: PathWatcher) {}
 }
@@ -491,6 +497,12 @@ impl Chan {
             return Some(Status::LBA_OUT_OF_RANGE);
         }
         self.channel.copy_now(from, to, blocks)
+    }
+
+    /// See [`Channel::extent`].
+    #[must_use]
+    pub fn extent(&self, lba: u64, most: u64) -> (u64, bool) {
+        self.channel.extent(lba, most)
     }
 
     /// Tells `watcher` of changes of the path, see [`Channel::watch_path`].

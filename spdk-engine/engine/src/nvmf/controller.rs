@@ -29,10 +29,10 @@ use super::poll_group;
 use super::queues::{QueueKey, QueueRef};
 use super::subsystem::Subsystem;
 use super::target::Target;
-use super::wait::Waiters;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::timer::TimerId;
+use crate::reactor::wait::Waiters;
 
 /// How long I/O may take to drain after a reset or shutdown before the controller reports itself failed.
 pub const RESET_NS: Nanos = 12_500 * NANOS_PER_MS;

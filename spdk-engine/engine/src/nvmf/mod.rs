@@ -10,7 +10,7 @@
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
 //! | [`reservation`] | who holds a namespace | both |
 //! | [`conn`] | a socket and its session | both |
-//! | [`queues`], [`ana`], [`wait`], [`log_limit`] | what both sides share | both |
+//! | [`queues`], [`ana`], [`log_limit`] | what both sides share | both |
 //! | [`rpc`] | `nvmf_*` methods, saved configuration | control |
 //!
 //! *Flow.* A connection is accepted on the control core and stays there up to its Connect. An admin queue stays; an I/O
@@ -49,7 +49,6 @@ pub mod subsystem;
 pub mod target;
 #[cfg(test)]
 mod tests;
-pub mod wait;
 
 use crate::rpc::Methods;
 

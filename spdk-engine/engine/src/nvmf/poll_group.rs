@@ -28,12 +28,12 @@ use super::io;
 use super::queues::{self, QueueKey};
 use super::reservation::Reservations;
 use super::session::Session;
-use super::wait::Waiters;
 use crate::bdev::registry::Entry;
 use crate::bdev::{Chan, IoSink, IoStatus};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;
+use crate::reactor::wait::Waiters;
 
 /// How long a queue that the target closes may take to answer what executes before its socket is closed anyway.
 const DRAIN_GRACE_NS: Nanos = 100 * NANOS_PER_MS;

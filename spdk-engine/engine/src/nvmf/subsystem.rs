@@ -25,11 +25,11 @@ use super::auth::HostKeys;
 use super::controller::Controller;
 use super::poll_group::{self, NamespaceUse};
 use super::reservation::Keeper;
-use super::wait::Waiters;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
 use crate::bdev::{Bdev, BdevError, BdevInfo};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
+use crate::reactor::wait::Waiters;
 
 /// Who claims the devices of namespaces.
 pub const CLAIM: &str = "NVMe-oF Target";

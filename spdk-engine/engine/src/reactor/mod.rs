@@ -28,6 +28,7 @@ pub mod mail;
 pub mod net;
 pub mod timer;
 pub mod uring;
+pub mod wait;
 pub mod worker;
 
 use std::any::{Any, TypeId};

@@ -22,6 +22,7 @@ const SUBSYSTEMS: &[(&str, &[&str])] = &[
     ("accel", &["iobuf"]),
     ("bdev", &["accel", "keyring", "sock", "iobuf"]),
     ("nvmf", &["bdev", "keyring", "sock", "iobuf"]),
+    ("nbd", &["bdev"]),
 ];
 
 /// Adds this module's methods; `methods` is filled in after all modules have registered.

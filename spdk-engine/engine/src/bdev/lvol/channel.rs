@@ -68,6 +68,13 @@ impl Channel for LvolChannel {
     fn submit(&self, core: &Core, io: Io) {
         self.inner.submit(core, io);
     }
+
+    fn extent(&self, lba: u64, most: u64) -> (u64, bool) {
+        let (cluster, within) = self.inner.clusters.locate(lba);
+        // While the channel is stopped the map is being changed.
+        let is_hole = !self.inner.stopped.get() && self.inner.view.borrow_mut().place(cluster) == Place::Zeroes;
+        (most.min(self.inner.clusters.blocks - within), is_hole)
+    }
 }
 
 impl Drop for LvolChannel {

@@ -32,9 +32,9 @@ use uuid::Uuid;
 use super::poll_group::{self, IoQueue};
 use super::queues::{self, QueueRef};
 use super::subsystem::Subsystem;
-use super::wait::Waiters;
 use crate::bdev::{Bdev, BdevError};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
+use crate::reactor::wait::Waiters;
 use crate::reactor::{CONTROL, Core, worker};
 pub use inbox::Inbox;
 use rules::Notices;
@@ -62,7 +62,7 @@ pub async fn execute(core: Core, queue: Rc<IoQueue>, slot: u16, nsid: u32, comma
         _ => AcquireData::parse(&data.to_vec()).map(|data| [data.crkey, data.prkey]),
     };
     let (keys, key, host) = (keys.map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?, queue.key, queue.host);
-    let decide = async move |core: Core| {
+    let decide = move |core: Core| async move {
         let subsystem = &queues::controller(&core, key).ok_or(Status::ABORTED_SQ_DELETION)?.subsystem;
         let keeper = subsystem.keeper(nsid).ok_or(Status::INVALID_OPCODE.with_dnr())?;
         if let IoCommand::ReservationReport { .. } = command {

@@ -1,0 +1,123 @@
+//! An NBD server, for QEMU, fio, libnbd and whatever else has no NVMe: fixed newstyle, structured replies, `base:allocation`, several
+//! connections to an export, on Unix and TCP sockets (the NBD project's protocol description). Here are its methods.
+//!
+//! *Flow.* `server` accepts → `handshake` → `transmission` on a data core, in the frames of `wire`.
+//!
+//! *Invariants.* Whoever reaches a socket may use its exports. A writable export is its device's only writer. A removal is answered
+//! only after all I/O of the export has completed; an export goes with its device. A connection keeps the size that it was told.
+
+mod handshake;
+mod server;
+mod socket;
+#[cfg(test)]
+mod tests;
+mod transmission;
+mod wire;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::rc::Rc;
+
+use futures::FutureExt;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::app::App;
+use crate::bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
+use crate::rpc::params::{decode, decode_failed};
+use crate::rpc::{Methods, RpcError, RpcResult, When};
+use server::{Export, Server};
+
+const NAME_BYTES_MAX: usize = 256;
+
+/// By address.
+#[derive(Default)]
+struct Servers(RefCell<BTreeMap<String, Server>>);
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Exported {
+    address: String,
+    /// Empty for what a client gets that names nothing.
+    #[serde(default)]
+    name: String,
+    bdev_name: String,
+    #[serde(default)]
+    read_only: bool,
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Named {
+    address: String,
+    #[serde(default)]
+    name: String,
+}
+
+/// Adds this module's methods.
+pub fn register(m: &mut Methods) {
+    m.add("addax_nbd_add_export", When::Runtime, |app, p| async move { add(&app, decode(p, decode_failed)?) });
+    m.add(
+        "addax_nbd_remove_export",
+        When::Runtime,
+        |app, p| async move { remove(app, decode(p, decode_failed)?).await },
+    );
+    m.add("addax_nbd_get_exports", When::Runtime, |app, _| async move {
+        let told = exports(&app).into_iter().map(|export| {
+            let mut told = json!(export.config);
+            told["connections"] = json!(export.connections.get());
+            told
+        });
+        Ok(told.collect())
+    });
+    m.add_config("nbd", |app| {
+        exports(app).iter().map(|export| ("addax_nbd_add_export".to_owned(), json!(export.config))).collect()
+    });
+}
+
+fn exports(app: &App) -> Vec<Rc<Export>> {
+    app.module(Servers::default)
+        .0
+        .borrow()
+        .values()
+        .flat_map(|server| server.exports.borrow().clone().into_values())
+        .collect()
+}
+
+fn add(app: &App, config: Exported) -> RpcResult {
+    let Exported { address, name, .. } = &config;
+    if name.len() > NAME_BYTES_MAX {
+        return Err(RpcError::invalid_params(format!("name {name:?}: at most {NAME_BYTES_MAX} bytes are allowed")));
+    }
+    let (there, named) = (app.clone(), Named { address: address.clone(), name: name.clone() });
+    let listener = move |event| {
+        if event == BdevEvent::Removing {
+            // The registry tells of one that does not let go.
+            there.core().spawn(remove(there.clone(), named.clone()).map(drop));
+        }
+    };
+    let access = if config.read_only { Access::ReadOnly } else { Access::WriteOne("nbd") };
+    let desc = app.registry().open(&config.bdev_name, access, listener);
+    let desc = desc.map_err(|error| RpcError::new((-error.errno()).into(), error.to_string()))?;
+    let refused = |error| RpcError::invalid_params(format!("address {address:?}: {error}"));
+    let exports = match app.module(Servers::default).0.borrow_mut().entry(address.clone()) {
+        Entry::Occupied(server) => Rc::clone(&server.get().exports),
+        Entry::Vacant(place) => Rc::clone(&place.insert(Server::start(app, address).map_err(refused)?).exports),
+    };
+    if exports.borrow().contains_key(name) {
+        return Err(RpcError::new((-libc::EEXIST).into(), format!("name {name:?} is taken at {address}")));
+    }
+    exports.borrow_mut().insert(name.clone(), Export::new(config, desc));
+    Ok(json!(true))
+}
+
+async fn remove(app: App, Named { address, name }: Named) -> RpcResult {
+    let servers = app.module(Servers::default);
+    let export = servers.0.borrow().get(&address).and_then(|server| server.exports.borrow_mut().remove(&name));
+    let export =
+        export.ok_or_else(|| RpcError::new((-libc::ENODEV).into(), format!("no export {name:?} at {address}")))?;
+    servers.0.borrow_mut().retain(|_, server| !server.exports.borrow().is_empty());
+    app.core().timeout(UNREGISTER_DEADLINE_NS, export.end()).await.ok_or_else(|| RpcError::errno(libc::ETIMEDOUT))?;
+    Ok(json!(true))
+}

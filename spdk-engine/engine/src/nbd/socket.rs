@@ -1,0 +1,123 @@
+//! Sockets for tasks. One task may wait to read while it waits to write; deadlines are the caller's.
+
+use std::cell::RefCell;
+use std::io::{self, ErrorKind};
+use std::os::fd::RawFd;
+use std::rc::Rc;
+use std::task::Poll;
+
+use addax_hugepages::BufSlice;
+use futures::task::AtomicWaker;
+
+use crate::reactor::net::{Piece, Stream};
+use crate::reactor::{Core, OnReady, WatchId};
+
+#[derive(Default)]
+struct Wakers {
+    reader: AtomicWaker,
+    writer: AtomicWaker,
+}
+
+impl OnReady for Wakers {
+    fn readable(self: Rc<Self>, _core: &Core) {
+        self.reader.wake();
+    }
+
+    fn writable(self: Rc<Self>, _core: &Core) {
+        self.writer.wake();
+    }
+}
+
+/// A descriptor that is watched until this is dropped, which has to be before it is closed.
+pub struct Watched {
+    core: Core,
+    watch: WatchId,
+    wakers: Rc<Wakers>,
+}
+
+impl Watched {
+    pub fn new(core: &Core, fd: RawFd) -> Self {
+        let wakers = Rc::<Wakers>::default();
+        Self { core: core.clone(), watch: core.watch(fd, wakers.clone()), wakers }
+    }
+
+    /// Tries to read or accept until it would not block.
+    pub async fn read<T>(&self, attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        retry(&self.wakers.reader, attempt, || ()).await
+    }
+
+    async fn write<T>(&self, attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        retry(&self.wakers.writer, attempt, || self.core.want_write(self.watch)).await
+    }
+}
+
+/// `arm` asks for a wake-up, unless one is due already.
+async fn retry<T>(waker: &AtomicWaker, mut attempt: impl FnMut() -> io::Result<T>, arm: impl Fn()) -> io::Result<T> {
+    std::future::poll_fn(|context| match attempt() {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => {
+            if waker.take().is_none() {
+                arm();
+            }
+            waker.register(context.waker());
+            Poll::Pending
+        }
+        done => Poll::Ready(done),
+    })
+    .await
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        self.core.unwatch(self.watch);
+    }
+}
+
+/// A connection. It reads nothing ahead, so that it can move to another core between two messages.
+pub struct Socket {
+    watched: Watched,
+    stream: RefCell<Box<dyn Stream>>,
+}
+
+impl Socket {
+    pub fn new(core: &Core, stream: Box<dyn Stream>) -> Self {
+        Self { watched: Watched::new(core, stream.raw()), stream: stream.into() }
+    }
+
+    pub fn into_stream(self) -> Box<dyn Stream> {
+        self.stream.into_inner()
+    }
+
+    pub async fn receive(&self, into: &mut [u8]) -> io::Result<()> {
+        self.receive_by(into.len(), |stream, done| stream.recv(&mut into[done..])).await
+    }
+
+    pub async fn receive_data(&self, into: &BufSlice) -> io::Result<()> {
+        self.receive_by(into.len(), |stream, done| stream.recv_split(&into.slice(done..), &mut [])).await
+    }
+
+    async fn receive_by(
+        &self,
+        bytes: usize,
+        mut once: impl FnMut(&mut dyn Stream, usize) -> io::Result<usize>,
+    ) -> io::Result<()> {
+        let mut done = 0;
+        while done < bytes {
+            match self.watched.read(|| once(&mut **self.stream.borrow_mut(), done)).await? {
+                0 => return Err(ErrorKind::UnexpectedEof.into()),
+                count => done += count,
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn send(&self, mut head: &[u8], mut data: Option<BufSlice>) -> io::Result<()> {
+        while !head.is_empty() || data.is_some() {
+            let pieces = [Piece::Bytes(head), data.as_ref().map_or(Piece::Bytes(&[]), Piece::Memory)];
+            let count = self.watched.write(|| self.stream.borrow_mut().send(&pieces)).await?;
+            let of_data = count.saturating_sub(head.len());
+            head = &head[count - of_data..];
+            data = data.filter(|data| of_data < data.len()).map(|data| data.slice(of_data..));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,48 @@
+//! The parsers, with input that is nearly right. Real clients are in the tests on real processes.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::handshake::Haggling;
+use super::wire::{Agreed, Command, Offer, Reader, Request, fields};
+use crate::bdev::IoOp;
+
+fn offer(read_only: bool) -> Offer {
+    Offer { name: String::new(), bytes: 8 * 512, block_size: 512, read_only, trims: true }
+}
+
+proptest! {
+    #[test]
+    fn every_option_gets_whole_replies_with_one_end(
+        options in vec((2..12_u32, vec(prop_oneof![9 => Just(0), 1 => any::<u8>()], 0..14)), 0..20),
+    ) {
+        let mut haggling = Haggling::default();
+        for (option, data) in options {
+            let answer = haggling.answer(option, &data, &[offer(false)]);
+            let mut reader = Reader(&answer);
+            prop_assert!(!answer.is_empty());
+            while reader.u64().is_some() {
+                let (of, kind, _body) = (reader.u32().unwrap(), reader.u32().unwrap(), reader.text().unwrap());
+                prop_assert_eq!((of, kind == 1 || kind >> 31 == 1), (option, reader.0.is_empty()));
+            }
+            prop_assert!(haggling.agreed.take().is_none() || option == 7);
+        }
+    }
+
+    #[test]
+    fn what_is_executed_is_what_was_asked_within_the_export(
+        requests in vec((0..3_u16, 0..9_u16, -4..20_i64, -4..20_i32), 0..100),
+        read_only: bool,
+    ) {
+        let agreed = Agreed { offer: offer(read_only), structured: true, allocation: true };
+        for (flags, kind, offset, length) in requests {
+            let bytes = fields!(0x2560_9513_u32, flags, kind, 7_u64, offset * 256, length * 256);
+            if let Some(request) = Request::parse(&bytes).filter(|request| request.command != Command::Io(IoOp::Flush))
+                && let Ok((lba, blocks)) = request.check(&agreed)
+            {
+                prop_assert_eq!((lba * 2, blocks * 2), (offset as u64, length as u64));
+                prop_assert!(blocks > 0 && lba + blocks <= 8 && (!read_only || [0, 7].contains(&kind)));
+            }
+        }
+    }
+}

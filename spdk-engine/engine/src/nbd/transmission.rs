@@ -1,0 +1,169 @@
+//! One connection after its handshake, on a data core: requests are executed side by side, and answered as they end.
+//!
+//! *Bounds.* Nothing is received while [`REQUESTS_MAX`] requests, or data of the size of the largest, are unanswered. Buffers are the
+//! connection's own, so that a slow client starves nobody. Data and replies have [`TRANSFER_NS`] each; an idle client may stay.
+//!
+//! *When things fail.* A wrong request is answered, a wrong frame ends the connection. [`serve`] ends only after all its I/O.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind};
+use std::pin::pin;
+use std::rc::Rc;
+
+use addax_hugepages::{Buf, BufSlice};
+use futures::future::{Either, join_all, select};
+
+use super::socket::Socket;
+use super::wire::{Agreed, Command, Error, PAYLOAD_BYTES_MAX, Request};
+use crate::bdev::awaited::{PIECE_BYTES, pieces, try_run};
+use crate::bdev::{Bufs, Chan, IoOp};
+use crate::reactor::Core;
+use crate::reactor::driver::{NANOS_PER_S, Nanos};
+use crate::reactor::wait::Waiters;
+
+const REQUESTS_MAX: u32 = 128;
+const TRANSFER_NS: Nanos = 30 * NANOS_PER_S;
+/// Bytes that are zeroed or trimmed by one I/O, as by the largest NVMe command.
+const CLEAR_BYTES: u64 = 32 << 20;
+/// How often one block status asks the device.
+const LOOKS_MAX: usize = 1024;
+
+struct Reply {
+    head: Vec<u8>,
+    data: Option<BufSlice>,
+    /// Bytes of its request's buffer.
+    held: u32,
+}
+
+struct Connection {
+    core: Core,
+    chan: Chan,
+    agreed: Agreed,
+    /// Requests without a reply on the wire, and their bytes.
+    unanswered: Cell<(u32, u32)>,
+    replies: RefCell<VecDeque<Reply>>,
+    executing: Cell<u32>,
+    changed: Waiters,
+}
+
+/// Serves a client until it leaves, or until `end`.
+pub async fn serve(core: Core, socket: Socket, chan: Chan, agreed: Agreed, end: impl Future) -> io::Result<()> {
+    let (unanswered, replies, executing, changed) = Default::default();
+    let connection = Rc::new(Connection { core, chan, agreed, unanswered, replies, executing, changed });
+    let outcome =
+        match select(pin!(end), select(pin!(connection.receive(&socket)), pin!(connection.send(&socket)))).await {
+            Either::Left(_) => Ok(()),
+            Either::Right((Either::Left((outcome, _)) | Either::Right((outcome, _)), _)) => outcome,
+        };
+    drop(socket);
+    connection.changed.until(|| connection.executing.get() == 0).await;
+    connection.chan.close(&connection.core);
+    outcome
+}
+
+impl Connection {
+    async fn receive(self: &Rc<Self>, socket: &Socket) -> io::Result<()> {
+        loop {
+            self.changed.until(|| matches!(self.unanswered.get(), (..REQUESTS_MAX, ..PAYLOAD_BYTES_MAX))).await;
+            let mut bytes = [0; Request::SIZE];
+            socket.receive(&mut bytes).await?;
+            let request = Request::parse(&bytes).ok_or(ErrorKind::InvalidData)?;
+            let range = request.check(&self.agreed);
+            let (held, is_read) = match request.command {
+                Command::Disconnect => break,
+                Command::Io(IoOp::Write { .. }) => (request.length, false),
+                Command::Io(IoOp::Read) if range.is_ok() => (request.length, true),
+                _ => (0, false),
+            };
+            let data = (held > 0).then(|| Buf::alloc_unpooled(held as usize).into_slice());
+            if let Some(data) = data.as_ref().filter(|_| !is_read) {
+                self.in_time(socket.receive_data(data)).await?;
+            }
+            self.unanswered.update(|(requests, bytes)| (requests + 1, bytes + held));
+            self.executing.update(|count| count + 1);
+            let this = Rc::clone(self);
+            self.core.spawn(async move {
+                let outcome = async { this.execute(&request, range?, data.as_ref()).await }.await;
+                let data = data.filter(|_| is_read && outcome.is_ok());
+                this.replies.borrow_mut().push_back(Reply {
+                    head: request.reply(this.agreed.structured, outcome),
+                    data,
+                    held,
+                });
+                this.executing.update(|count| count - 1);
+                this.changed.wake();
+            });
+        }
+        self.changed.until(|| self.unanswered.get().0 == 0).await;
+        Ok(())
+    }
+
+    async fn send(&self, socket: &Socket) -> io::Result<()> {
+        loop {
+            self.changed.until(|| !self.replies.borrow().is_empty()).await;
+            for Reply { head, data, held } in self.replies.take() {
+                self.in_time(socket.send(&head, data)).await?;
+                self.unanswered.update(|(requests, bytes)| (requests - 1, bytes - held));
+                self.changed.wake();
+            }
+        }
+    }
+
+    /// Most transfers end at once, and need no timer.
+    async fn in_time(&self, transfer: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+        match select(pin!(transfer), pin!(async { self.core.sleep(TRANSFER_NS).await })).await {
+            Either::Left((outcome, _)) => outcome,
+            Either::Right(_) => Err(ErrorKind::TimedOut.into()),
+        }
+    }
+
+    async fn execute(
+        &self,
+        request: &Request,
+        range: (u64, u64),
+        data: Option<&BufSlice>,
+    ) -> Result<Vec<(u32, bool)>, Error> {
+        let block = u64::from(self.agreed.offer.block_size);
+        let run = |op, range, bufs: Bufs| try_run(&self.core, &self.chan, op, range, bufs);
+        match (request.command, data) {
+            (Command::BlockStatus { one }, _) => return Ok(self.extents(range, one)),
+            (Command::Io(IoOp::Flush), _) => run(IoOp::Flush, range, Bufs::new()).await?,
+            (Command::Io(op), Some(data)) => {
+                let mut rest = data.clone();
+                let start =
+                    |piece: (u64, u64)| run(op, piece, smallvec::smallvec![rest.split_to((piece.1 * block) as usize)]);
+                // All of them, also after an error: none may land after the reply.
+                join_all(pieces(range, PIECE_BYTES / block).map(start)).await.into_iter().collect::<Result<(), _>>()?;
+            }
+            (Command::Io(op), None) => {
+                for piece in pieces(range, CLEAR_BYTES / block) {
+                    run(op, piece, Bufs::new()).await?;
+                }
+                if request.is_forced() {
+                    run(IoOp::Flush, range, Bufs::new()).await?;
+                }
+            }
+            (Command::Disconnect | Command::Unknown, _) => return Err(Error::Invalid),
+        }
+        Ok(Vec::new())
+    }
+
+    fn extents(&self, (mut lba, mut left): (u64, u64), one: bool) -> Vec<(u32, bool)> {
+        let mut extents: Vec<(u32, bool)> = Vec::new();
+        for _ in 0..LOOKS_MAX {
+            let (blocks, is_hole) = self.chan.extent(lba, left);
+            let bytes = blocks as u32 * self.agreed.offer.block_size;
+            match extents.last_mut() {
+                Some(last) if last.1 == is_hole => last.0 += bytes,
+                Some(_) if one => break,
+                _ => extents.push((bytes, is_hole)),
+            }
+            (lba, left) = (lba + blocks, left - blocks);
+            if left == 0 {
+                break;
+            }
+        }
+        extents
+    }
+}
