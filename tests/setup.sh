@@ -16,6 +16,10 @@ need openssl openssl
 need python3 python3
 python3 -m pip --version >/dev/null 2>&1 || missing="$missing python3-pip"
 need xz xz-utils
+need zstd zstd
+need mkfs.xfs xfsprogs
+need qemu-img qemu-utils
+need nbdinfo libnbd-bin
 need ip iproute2
 need nsenter util-linux
 need faketime faketime

@@ -1,4 +1,4 @@
-//! The guest's kernel, from the package that the distribution's `linux-image-amd64` stands for.
+//! The guest's kernel, 6.12 or later, since 6.1 is built without NVMe's authentication: Debian 12 has it beside its own.
 //!
 //! The package is downloaded and unpacked into the cache, never installed. A kernel already there is used without
 //! asking the package registry again, so tests run offline and the kernel changes only when the cache is emptied.
@@ -25,7 +25,7 @@ pub(super) struct Kernel {
 
 /// The kernel, after downloading it if it is not cached.
 pub(super) fn build() -> Result<Kernel> {
-    let package = cached("kernel", unpack_package)?;
+    let package = cached("kernel-6.12", unpack_package)?;
     let release = release(&package)?;
     let elf = cached(&format!("vmlinux-{release}"), |path| {
         unpack_elf(&package.join("boot").join(format!("vmlinuz-{release}")), path)
@@ -34,7 +34,8 @@ pub(super) fn build() -> Result<Kernel> {
 }
 
 fn unpack_package(target: &Path) -> Result<()> {
-    let record = output(Command::new("apt-cache").args(["show", "--no-all-versions", "linux-image-amd64"]))?;
+    let show = |name| output(Command::new("apt-cache").args(["show", "--no-all-versions", name]));
+    let record = show("linux-image-6.12-amd64").or_else(|_| show("linux-image-amd64"))?;
     let package = record
         .lines()
         .filter_map(|line| line.strip_prefix("Depends: "))
@@ -51,6 +52,9 @@ fn unpack_package(target: &Path) -> Result<()> {
         .find(|path| path.extension().is_some_and(|suffix| suffix == "deb"))
         .with_context(|| format!("no package file after downloading {package}"))?;
     output(Command::new("dpkg-deb").arg("-x").args([&archive, target]))?;
+    if !target.join("lib").exists() {
+        std::os::unix::fs::symlink("usr/lib", target.join("lib"))?;
+    }
     let release = release(target)?;
     output(Command::new("busybox").args(["depmod", "-b"]).arg(target).arg(&release))?;
     Ok(())
@@ -67,27 +71,27 @@ fn release(package: &Path) -> Result<String> {
 /// either kind; a kernel compressed in another way than the one known here is left to unpack itself.
 fn unpack_elf(vmlinuz: &Path, target: &Path) -> Result<()> {
     let image = fs::read(vmlinuz)?;
-    match xz_payload(&image) {
+    match zstd_payload(&image) {
         Some(payload) => {
-            let packed = target.with_extension("xz");
+            let packed = target.with_extension("zstd");
             fs::write(&packed, payload)?;
-            let status = Command::new("xz")
+            let status = Command::new("zstd")
                 .arg("-dc")
                 .stdin(File::open(&packed)?)
                 .stdout(File::create(target)?)
                 .status()
-                .context("cannot start xz; run tests/setup.sh")?;
+                .context("cannot start zstd; run tests/setup.sh")?;
             fs::remove_file(&packed)?;
-            ensure!(status.success(), "xz failed with {status}");
+            ensure!(status.success(), "zstd failed with {status}");
         }
         None => fs::write(target, image)?,
     }
     Ok(())
 }
 
-/// The compressed kernel inside a Linux/x86 boot image, if it is an xz stream. Offsets are those of the x86 boot
+/// The compressed kernel inside a Linux/x86 boot image, if it is a zstd stream. Offsets are those of the x86 boot
 /// protocol, 2.08 and later.
-fn xz_payload(image: &[u8]) -> Option<&[u8]> {
+fn zstd_payload(image: &[u8]) -> Option<&[u8]> {
     const SETUP_SECTORS: usize = 0x1f1;
     const PAYLOAD_OFFSET: usize = 0x248;
     const PAYLOAD_LENGTH: usize = 0x24c;
@@ -101,7 +105,7 @@ fn xz_payload(image: &[u8]) -> Option<&[u8]> {
     let setup = (usize::from(*image.get(SETUP_SECTORS)?) + 1) * SECTOR;
     let start = setup.checked_add(word(PAYLOAD_OFFSET)?)?;
     let end = start.checked_add(word(PAYLOAD_LENGTH)?)?.checked_sub(TRAILER)?;
-    image.get(start..end).filter(|payload| payload.starts_with(b"\xfd7zXZ\0"))
+    image.get(start..end).filter(|payload| payload.starts_with(b"\x28\xb5\x2f\xfd"))
 }
 
 #[cfg(test)]
@@ -115,11 +119,11 @@ mod tests {
         image[0x1f1] = 1;
         image[0x248..0x24c].copy_from_slice(&16_u32.to_le_bytes());
         image[0x24c..0x250].copy_from_slice(&100_u32.to_le_bytes());
-        assert_eq!(xz_payload(&image), None);
-        image[1040..1046].copy_from_slice(b"\xfd7zXZ\0");
-        assert_eq!(xz_payload(&image).unwrap().len(), 96);
+        assert_eq!(zstd_payload(&image), None);
+        image[1040..1044].copy_from_slice(b"\x28\xb5\x2f\xfd");
+        assert_eq!(zstd_payload(&image).unwrap().len(), 96);
         image[0x24c..0x250].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert_eq!(xz_payload(&image), None);
-        assert_eq!(xz_payload(&image[..512]), None);
+        assert_eq!(zstd_payload(&image), None);
+        assert_eq!(zstd_payload(&image[..512]), None);
     }
 }
