@@ -15,7 +15,7 @@ SIMULATIONS = planted seeds holds product store
 OTHERS = $(filter-out $(SIMULATIONS) runs instructions,$(call tests_of,control/* spdk-engine/* csi hugepages perf proto))
 
 .PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions \
-	simulations bench-control bench-attach faults deaths coverage
+	simulations bench-control bench-attach bench-qos faults deaths coverage
 
 help: ## this list
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | sort | expand -t 14
@@ -116,6 +116,9 @@ bench-control: ## three managers among 100 nodes and up to 10000 volumes; report
 
 bench-attach: programs build ## from a volume's declaration, and from the loss of its node, until a host writes; report under target/bench
 	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/attach_times
+
+bench-qos: programs build ## what hosts get beside their limits; report under target/bench
+	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/qos
 
 faults: setup programs ## faults of managers and of the API server under load, with stops of a whole minute
 	ADDAX_FAULT_SECONDS=60 $(TEST) --test manager_faults -- --nocapture

@@ -139,6 +139,19 @@ impl Engine {
         raw_at(&self.socket(), bytes)
     }
 
+    /// Makes the thin volume `s/v` of so many MiB, on a file of 1 GiB with clusters of 1 MiB.
+    ///
+    /// # Errors
+    /// The first refused call.
+    pub fn thin_volume(&self, mib: u64) -> Result<()> {
+        let disk = self.folder().join("disk");
+        std::fs::File::create(&disk)?.set_len(1 << 30)?;
+        self.rpc("bdev_uring_create", json!({"name": "disk", "filename": disk, "block_size": 4096}))?;
+        self.rpc("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": 1 << 20}))?;
+        let volume = json!({"lvs_name": "s", "lvol_name": "v", "size_in_mib": mib, "thin_provision": true});
+        self.rpc("bdev_lvol_create", volume).map(drop)
+    }
+
     /// Exports a device as `nqn` on a port of 127.0.0.1, to any host; where.
     ///
     /// # Errors

@@ -24,9 +24,9 @@ pub fn program(name: &str) -> Result<PathBuf> {
     }
 }
 
-/// Where a profile puts a program.
-pub(crate) fn built(profile: &str, name: &str) -> PathBuf {
+/// A file in a folder of the target folder.
+pub fn built(folder: &str, name: &str) -> PathBuf {
     let workspace = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
-    target.join(profile).join(name)
+    target.join(folder).join(name)
 }
