@@ -116,3 +116,22 @@ fn fio_verifies_beside_hostile_clients() {
     assert_eq!(careless.read(&mut [0]).unwrap(), 0);
     engine.rpc("addax_nbd_add_export", json!({"address": address, "bdev_name": "s/v"})).unwrap();
 }
+
+#[test]
+fn a_new_connection_waits_for_the_writes_of_a_lost_one() {
+    let (engine, address) = served();
+    engine.rpc("addax_set_qos", json!({"name": "s/v", "limits": {"w_ios_per_sec": 1}})).unwrap();
+    let mut lost = connect(&address);
+    for block in 0..100 {
+        lost.write_all(&[request(1, block * 4096, 4096), vec![7; 4096]].concat()).unwrap();
+    }
+    // The refusal of this shows that all before it were taken.
+    lost.write_all(&request(9, 0, 0)).unwrap();
+    let mut reply = [0; 16 + 4096];
+    while reply[7] == 0 {
+        lost.read_exact(&mut reply[..16]).unwrap();
+    }
+    let mut new = connect(&address);
+    new.write_all(&request(0, 99 * 4096, 4096)).and_then(|()| new.read_exact(&mut reply)).unwrap();
+    assert!(reply[16..] == [7; 4096]);
+}

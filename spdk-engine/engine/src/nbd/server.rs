@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use futures::channel::oneshot;
-use futures::future::{FutureExt, RemoteHandle, Shared};
+use futures::future::{FutureExt, RemoteHandle, Shared, join_all};
 
 use super::socket::{Socket, Watched};
 use super::wire::Offer;
@@ -154,6 +154,11 @@ async fn connection(
     let cores = core.data_cores();
     let to = entry.bdev.home().unwrap_or(cores[number % cores.len()]);
     let serve = async move |core: Core| {
+        let settle = |on| {
+            let bdev = Arc::clone(&entry.bdev);
+            core.call_async(on, move |core| transmission::settle(core.clone(), bdev))
+        };
+        core.timeout(HANDSHAKE_NS, join_all(cores.into_iter().map(settle))).await.ok_or(ErrorKind::TimedOut)?;
         let chan = entry.open(&core).map_err(io::Error::other)?;
         transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, end).await
     };

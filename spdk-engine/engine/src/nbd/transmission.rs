@@ -6,10 +6,11 @@
 //! *When things fail.* A wrong request is answered, a wrong frame ends the connection. [`serve`] ends only after all its I/O.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, ErrorKind};
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
 use futures::future::{Either, join_all, select};
@@ -17,7 +18,7 @@ use futures::future::{Either, join_all, select};
 use super::socket::Socket;
 use super::wire::{Agreed, Command, Error, PAYLOAD_BYTES_MAX, Request};
 use crate::bdev::awaited::{PIECE_BYTES, pieces, try_run};
-use crate::bdev::{Bufs, Chan, IoOp};
+use crate::bdev::{Bdev, Bufs, Chan, IoOp};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::wait::Waiters;
@@ -42,29 +43,50 @@ struct Connection {
     agreed: Agreed,
     /// Requests without a reply on the wire, and their bytes.
     unanswered: Cell<(u32, u32)>,
-    replies: RefCell<VecDeque<Reply>>,
-    executing: Cell<u32>,
+    /// `None` ends the connection: its client keeps what is unanswered, and looks for the export again.
+    replies: RefCell<VecDeque<Option<Reply>>>,
+    /// Numbers of the requests, in the order of their arrival.
+    executing: RefCell<BTreeSet<u64>>,
     changed: Waiters,
+}
+
+/// The connections of a core.
+#[derive(Default)]
+struct Connections(RefCell<slab::Slab<Rc<Connection>>>);
+
+/// Ready when all has ended that connections of this core have begun on a device: a client that connects anew sends it again, and the
+/// first attempt must not land after what follows.
+pub async fn settle(core: Core, bdev: Arc<dyn Bdev>) {
+    let all = core.local(Connections::default).0.borrow().clone();
+    for (_, older) in all.into_iter().filter(|(_, older)| Arc::ptr_eq(older.chan.bdev(), &bdev)) {
+        let last = older.executing.borrow().last().copied();
+        older.chan.release_all(&core);
+        older.changed.until(|| older.executing.borrow().first().is_none_or(|first| Some(*first) > last)).await;
+    }
 }
 
 /// Serves a client until it leaves, or until `end`.
 pub async fn serve(core: Core, socket: Socket, chan: Chan, agreed: Agreed, end: impl Future) -> io::Result<()> {
     let (unanswered, replies, executing, changed) = Default::default();
     let connection = Rc::new(Connection { core, chan, agreed, unanswered, replies, executing, changed });
+    let all = connection.core.local(Connections::default);
+    let key = all.0.borrow_mut().insert(Rc::clone(&connection));
     let outcome =
         match select(pin!(end), select(pin!(connection.receive(&socket)), pin!(connection.send(&socket)))).await {
             Either::Left(_) => Ok(()),
             Either::Right((Either::Left((outcome, _)) | Either::Right((outcome, _)), _)) => outcome,
         };
     drop(socket);
-    connection.changed.until(|| connection.executing.get() == 0).await;
+    connection.chan.release_all(&connection.core);
+    connection.changed.until(|| connection.executing.borrow().is_empty()).await;
+    all.0.borrow_mut().remove(key);
     connection.chan.close(&connection.core);
     outcome
 }
 
 impl Connection {
     async fn receive(self: &Rc<Self>, socket: &Socket) -> io::Result<()> {
-        loop {
+        for number in 0.. {
             self.changed.until(|| matches!(self.unanswered.get(), (..REQUESTS_MAX, ..PAYLOAD_BYTES_MAX))).await;
             let mut bytes = [0; Request::SIZE];
             socket.receive(&mut bytes).await?;
@@ -81,17 +103,15 @@ impl Connection {
                 self.in_time(socket.receive_data(data)).await?;
             }
             self.unanswered.update(|(requests, bytes)| (requests + 1, bytes + held));
-            self.executing.update(|count| count + 1);
+            self.executing.borrow_mut().insert(number);
             let this = Rc::clone(self);
             self.core.spawn(async move {
                 let outcome = async { this.execute(&request, range?, data.as_ref()).await }.await;
                 let data = data.filter(|_| is_read && outcome.is_ok());
-                this.replies.borrow_mut().push_back(Reply {
-                    head: request.reply(this.agreed.structured, outcome),
-                    data,
-                    held,
-                });
-                this.executing.update(|count| count - 1);
+                let is_here = outcome != Err(Error::Shutdown);
+                let head = request.reply(this.agreed.structured, outcome);
+                this.replies.borrow_mut().push_back(is_here.then_some(Reply { head, data, held }));
+                this.executing.borrow_mut().remove(&number);
                 this.changed.wake();
             });
         }
@@ -102,7 +122,8 @@ impl Connection {
     async fn send(&self, socket: &Socket) -> io::Result<()> {
         loop {
             self.changed.until(|| !self.replies.borrow().is_empty()).await;
-            for Reply { head, data, held } in self.replies.take() {
+            for reply in self.replies.take() {
+                let Reply { head, data, held } = reply.ok_or(ErrorKind::ConnectionAborted)?;
                 self.in_time(socket.send(&head, data)).await?;
                 self.unanswered.update(|(requests, bytes)| (requests - 1, bytes - held));
                 self.changed.wake();

@@ -76,6 +76,8 @@ pub enum Error {
     Io = 5,
     Invalid = 22,
     NoSpace = 28,
+    /// The device is served elsewhere now.
+    Shutdown = 108,
 }
 
 impl From<Status> for Error {
@@ -83,6 +85,7 @@ impl From<Status> for Error {
         match status {
             _ if status.is(Status::CAPACITY_EXCEEDED) => Self::NoSpace,
             _ if status.is(Status::NAMESPACE_WRITE_PROTECTED) => Self::Permission,
+            _ if status.is(Status::INTERNAL_PATH_ERROR) => Self::Shutdown,
             _ => Self::Io,
         }
     }

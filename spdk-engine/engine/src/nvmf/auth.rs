@@ -71,6 +71,8 @@ enum State {
 
 /// What stands between one connection and its queue; see the module.
 pub struct Gate {
+    /// The time of its Connect.
+    pub since: Nanos,
     conn: Rc<Conn>,
     keys: HostKeys,
     state: Cell<State>,
@@ -84,6 +86,7 @@ impl Gate {
     pub fn new(core: &Core, conn: &Rc<Conn>, keys: HostKeys) -> Rc<Self> {
         let state = Cell::new(if keys.terms().is_some() { State::Shut } else { State::Open });
         let gate = Rc::new(Self {
+            since: core.now(),
             conn: Rc::clone(conn),
             keys,
             state,

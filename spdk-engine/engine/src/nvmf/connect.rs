@@ -24,7 +24,7 @@ use super::poll_group::{self, Adoption};
 use super::queues::{self, QueueRef};
 use super::session::{Completion, Session};
 use super::subsystem::Subsystem;
-use super::target::Target;
+use super::target::{MAKES_WAY_NS, Target};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;
@@ -154,10 +154,12 @@ impl Greeter {
         if request.data.cntlid != CNTLID_DYNAMIC {
             return Err(invalid(ConnectError::CNTLID));
         }
-        if subsystem.controllers().iter().filter(|c| !c.gate.is_open() && c.host() == &*request.host).count()
-            >= UNPROVEN_MAX
-        {
-            return Err(Status::CONNECT_CONTROLLER_BUSY.into());
+        let mut unproven = subsystem.controllers();
+        unproven.retain(|c| !c.gate.is_open() && !c.is_ending() && c.host() == &*request.host);
+        if unproven.len() >= UNPROVEN_MAX {
+            let oldest =
+                unproven.iter().min_by_key(|c| c.gate.since).filter(|c| core.now() >= c.gate.since + MAKES_WAY_NS);
+            oldest.ok_or(Status::CONNECT_CONTROLLER_BUSY)?.end(core, "it makes way, without a proof");
         }
         let cntlid = subsystem.next_cntlid().ok_or(Status::INTERNAL_ERROR)?;
         let listener = subsystem.listener(self.listen);
@@ -205,6 +207,11 @@ impl Greeter {
         if controller.host() != &*request.host {
             return Err(invalid(ConnectError::HOSTNQN));
         }
+        // The queue's number is taken before its proof; the identifier is harder to guess than a name.
+        let keys = subsystem.keys_of(&request.host).unwrap_or_default();
+        if keys.terms().is_some() && controller.hostid() != request.data.hostid {
+            return Err(invalid(ConnectError::HOSTID));
+        }
         let other_listener = subsystem.config.ana_reporting && controller.listen() != self.listen;
         if !controller.takes_queues() || other_listener {
             return Err(invalid(ConnectError::QID));
@@ -221,7 +228,7 @@ impl Greeter {
             key: queue.key,
             subsystem: subsystem.id,
             host: uuid::Uuid::from_bytes(controller.hostid()),
-            keys: subsystem.keys_of(&request.host).unwrap_or_default(),
+            keys,
             namespaces: subsystem.namespace_uses(),
             ana: subsystem.config.ana_reporting.then(|| Arc::clone(controller.ana())),
             stream,

@@ -60,10 +60,10 @@ fn transfer(
 #[inline(never)]
 fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<OpenNamespace>) -> Result<(), Status> {
     match plan(queue, slot, sqe, namespace)? {
-        Plan::Io { op, lba, blocks } => {
+        Plan::Io { op, lba, blocks, bufs } => {
             queue.begin(slot, namespace);
             let sink = Rc::clone(queue) as Rc<dyn IoSink>;
-            namespace.chan.submit(core, Io::new(op, lba, blocks, Bufs::new(), sink, u64::from(slot)));
+            namespace.chan.submit(core, Io::new(op, lba, blocks, bufs, sink, u64::from(slot)));
         }
         Plan::Unmap(ranges) => {
             queue.begin(slot, namespace);
@@ -82,7 +82,7 @@ fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<
 }
 
 enum Plan {
-    Io { op: IoOp, lba: u64, blocks: u64 },
+    Io { op: IoOp, lba: u64, blocks: u64, bufs: Bufs },
     Unmap(Vec<DsmRange>),
     Sequence(Sequence),
     Reservation(IoCommand),
@@ -115,6 +115,9 @@ fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Res
     match IoCommand::parse(sqe).map_err(Status::with_dnr)? {
         IoCommand::Compare(range) => {
             let bufs = transfer_bufs(queue, slot, &range, num_blocks, namespace.block_shift, false)?;
+            if namespace.chan.bdev().info().io_types.compare {
+                return Ok(Plan::Io { op: IoOp::Compare, lba: range.slba, blocks: range.blocks.into(), bufs });
+            }
             Ok(Plan::Sequence(Sequence { ranges: vec![range], then: Then::Compare(bufs[0].clone()) }))
         }
         IoCommand::Verify(range) => {
@@ -126,12 +129,12 @@ fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Res
             let data = queue.conn.session().data(slot).map(|data| data.to_vec()).unwrap_or_default();
             Sequence::copy(&data, ranges, sdlba, fua, num_blocks).map(Plan::Sequence)
         }
-        IoCommand::Flush => Ok(Plan::Io { op: IoOp::Flush, lba: 0, blocks: num_blocks }),
+        IoCommand::Flush => Ok(Plan::Io { op: IoOp::Flush, lba: 0, blocks: num_blocks, bufs: Bufs::new() }),
         IoCommand::WriteZeroes { deallocate: true, .. } => Err(Status::INVALID_FIELD),
         IoCommand::WriteZeroes { range, .. } => {
             check_range(&range, num_blocks)?;
             let (lba, blocks) = (range.slba, u64::from(range.blocks));
-            Ok(Plan::Io { op: IoOp::WriteZeroes, lba, blocks })
+            Ok(Plan::Io { op: IoOp::WriteZeroes, lba, blocks, bufs: Bufs::new() })
         }
         IoCommand::DatasetManagement { deallocate: false, .. } => Ok(Plan::Nothing),
         IoCommand::DatasetManagement { ranges, .. } => plan_unmap(queue, slot, ranges, num_blocks),

@@ -27,6 +27,7 @@ use super::conn::{Conn, Owner};
 use super::io;
 use super::queues::{self, QueueKey};
 use super::reservation::Reservations;
+use super::sequences::Turns;
 use super::session::Session;
 use crate::bdev::registry::Entry;
 use crate::bdev::{Chan, IoSink, IoStatus};
@@ -94,6 +95,7 @@ pub struct OpenNamespace {
     pub chan: Chan,
     pub block_shift: u32,
     pub ana_group: Cell<u32>,
+    pub(super) sequences: Turns,
     pub reservations: RefCell<Option<Arc<Reservations>>>,
     running: Cell<u32>,
     idle: Waiters,
@@ -114,6 +116,7 @@ impl OpenNamespace {
             chan,
             block_shift,
             ana_group,
+            sequences: Turns::default(),
             reservations: namespace.reservations.clone().into(),
             running: Cell::new(0),
             idle: Waiters::default(),
@@ -211,6 +214,7 @@ pub fn remove_namespace(core: &Core, subsystem: u64, nsid: u32) -> impl Future<O
     let core = core.clone();
     async move {
         if let Some(namespace) = namespace {
+            namespace.chan.release_all(&core);
             namespace.idle.until(|| namespace.running.get() == 0).await;
             namespace.chan.close(&core);
         }
@@ -358,6 +362,7 @@ impl IoQueue {
 
     fn settle(self: &Rc<Self>, core: &Core) -> Option<oneshot::Receiver<()>> {
         self.conn.pump_all(core);
+        self.hurry(core);
         let started = self.started.borrow();
         let executing = started.iter().enumerate().filter(|(_, n)| n.is_some());
         let slots: Vec<u16> = executing.map(|(index, _)| index as u16).collect();
@@ -367,6 +372,12 @@ impl IoQueue {
         let (done, wait) = oneshot::channel();
         self.settling.borrow_mut().push(Settling { slots, done });
         Some(wait)
+    }
+
+    /// Somebody waits for the queue's commands, with a deadline that knows nothing of rate limits.
+    fn hurry(&self, core: &Core) {
+        let used: Vec<_> = self.started.borrow().iter().flatten().cloned().collect();
+        used.iter().for_each(|namespace| namespace.chan.release_all(core));
     }
 
     fn settle_slot(&self, slot: u16) {
@@ -384,6 +395,7 @@ impl IoQueue {
     /// Lets what executes end and be answered, for a moment, then closes the socket. Without this, a host would see
     /// every drop as a PDU cut in the middle; hosts take that worse than an orderly end.
     fn drain(self: &Rc<Self>, core: &Core) {
+        self.hurry(core);
         if self.closing.replace(true) {
             return;
         }

@@ -5,6 +5,7 @@
 //!
 //! *When things fail.* The first error is the answer; a Copy may have written a part by then.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
@@ -17,10 +18,21 @@ use super::poll_group::{IoQueue, OpenNamespace};
 use crate::bdev::IoOp;
 use crate::bdev::awaited::{PIECE_BYTES, pieces, try_run};
 use crate::reactor::Core;
+use crate::reactor::wait::Waiters;
 
 /// Source ranges of one Copy, and blocks of all of them together.
 pub const COPY_RANGES_MAX: u8 = 128;
 pub const COPY_BLOCKS_MAX: u16 = u16::MAX;
+
+/// Of one namespace on one core: their buffers are not the pool's.
+const RUNNING_MAX: u32 = 32;
+
+/// The sequences that run, and those that wait for them.
+#[derive(Default)]
+pub struct Turns {
+    running: Cell<u32>,
+    ended: Waiters,
+}
 
 /// Ranges that are read in order.
 pub struct Sequence {
@@ -56,21 +68,34 @@ impl Sequence {
     }
 
     pub async fn run(self, core: Core, queue: Rc<IoQueue>, namespace: Rc<OpenNamespace>) -> Result<(), Status> {
+        let Turns { running, ended } = &namespace.sequences;
+        ended.until(|| running.get() < RUNNING_MAX).await;
+        running.update(|count| count + 1);
+        let outcome = self.steps(&core, &queue, &namespace).await;
+        running.update(|count| count - 1);
+        ended.wake();
+        outcome
+    }
+
+    async fn steps(&self, core: &Core, queue: &IoQueue, namespace: &OpenNamespace) -> Result<(), Status> {
+        let is_fenced =
+            || namespace.reservations.borrow().as_ref().is_some_and(|state| !state.allows(queue.host, true));
         let (chan, shift) = (&namespace.chan, namespace.block_shift);
         let mut done = 0;
         for (from, blocks) in
             self.ranges.iter().flat_map(|range| pieces((range.slba, range.blocks.into()), PIECE_BYTES >> shift))
         {
             let data = Buf::alloc_unpooled((blocks << shift) as usize).into_slice();
-            try_run(&core, chan, IoOp::Read, (from, blocks), smallvec![data.clone()]).await?;
+            try_run(core, chan, IoOp::Read, (from, blocks), smallvec![data.clone()]).await?;
             match &self.then {
                 _ if !queue.conn.is_open() => return Err(Status::ABORTED_SQ_DELETION),
                 Then::Nothing => {}
                 Then::Compare(with)
                     if with.slice((done << shift) as usize..).slice(..data.len()).to_vec() == data.to_vec() => {}
                 Then::Compare(_) => return Err(Status::COMPARE_FAILURE),
+                Then::Write { .. } if is_fenced() => return Err(Status::ABORTED_PREEMPT),
                 &Then::Write { lba, fua } => {
-                    try_run(&core, chan, IoOp::Write { fua }, (lba + done, blocks), smallvec![data]).await?
+                    try_run(core, chan, IoOp::Write { fua }, (lba + done, blocks), smallvec![data]).await?
                 }
             }
             done += blocks;

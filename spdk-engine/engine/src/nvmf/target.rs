@@ -32,7 +32,7 @@ use crate::reactor::{Core, CoreId, OnReady, WatchId};
 /// Connections that may be without a controller at once.
 pub const UNASSOCIATED_MAX: usize = 1024;
 /// From what age such a connection makes way for a new one.
-const MAKES_WAY_NS: Nanos = 1000 * NANOS_PER_MS;
+pub const MAKES_WAY_NS: Nanos = 1000 * NANOS_PER_MS;
 /// Connections accepted per readiness event.
 const ACCEPTS_MAX: usize = 16;
 /// When to accept again after an error.

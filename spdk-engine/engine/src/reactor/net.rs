@@ -87,6 +87,8 @@ pub struct KernelNet;
 
 /// Socket buffer in each direction, in bytes: holds several full transfers, as SPDK's 2 MiB does.
 const SOCKET_BUFFER_BYTES: libc::c_int = 2 << 20;
+/// Silence after which the kernel asks whether a peer is still there.
+const KEEP_ALIVE_SECONDS: u32 = 60;
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 512;
 
@@ -209,6 +211,10 @@ impl Listener for TcpListener {
         let (stream, _) = TcpListener::accept(self)?;
         stream.set_nonblocking(true)?;
         tune(&stream);
+        // A peer that lost its power while it was idle says nothing.
+        use nix::sys::socket::{setsockopt, sockopt};
+        let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEP_ALIVE_SECONDS);
+        let _ = setsockopt(&stream, sockopt::KeepAlive, &true);
         Ok(Box::new(stream))
     }
     fn raw(&self) -> RawFd {

@@ -172,7 +172,8 @@ impl Chan {
         first.map(|io| self.submit_range(core, io)).is_some()
     }
 
-    pub(super) fn release_all(&self, core: &Core) {
+    /// Lets all go that limits hold back now.
+    pub fn release_all(&self, core: &Core) {
         for line in &self.throttle.lines {
             while self.release_first(core, line) {}
         }

@@ -23,9 +23,7 @@ use nvme_wire::command::opcode::io;
 use nvme_wire::fabrics::CNTLID_DYNAMIC;
 use nvme_wire::features::AsyncEvent;
 use nvme_wire::namespace::rescap;
-use nvme_wire::reservation::{
-    AcquireAction, AcquireData, RegisteredController, ReleaseData, ReportHeader, notification,
-};
+use nvme_wire::reservation::{AcquireAction, AcquireData, RegisteredController, ReleaseData, ReportHeader};
 use nvme_wire::{IoCommand, Status};
 use uuid::Uuid;
 
@@ -57,6 +55,8 @@ pub async fn execute(core: Core, queue: Rc<IoQueue>, slot: u16, nsid: u32, comma
     let keys = match command {
         IoCommand::ReservationReport { extended: false, .. } => return Err(Status::HOST_ID_FORMAT),
         IoCommand::ReservationReport { .. } => Ok([0; 2]),
+        // All hosts without an identifier would be one.
+        _ if queue.host.is_nil() => return Err(Status::COMMAND_SEQUENCE_ERROR),
         IoCommand::ReservationRelease(_) => ReleaseData::parse(&data.to_vec()).map(|data| [data.crkey, 0]),
         // That of Register is laid out alike.
         _ => AcquireData::parse(&data.to_vec()).map(|data| [data.crkey, data.prkey]),
@@ -70,7 +70,7 @@ pub async fn execute(core: Core, queue: Rc<IoQueue>, slot: u16, nsid: u32, comma
         }
         let notices = keeper.change(&core, subsystem, nsid, |state| state.after(host, command, keys)).await?;
         let aborts = matches!(command, IoCommand::ReservationAcquire(acquire) if acquire.action == AcquireAction::PreemptAndAbort);
-        notify(&core, subsystem, nsid, &notices, aborts).await.map(|()| None)
+        notify(&core, subsystem, nsid, &notices, aborts.then_some(&keeper.state())).await.map(|()| None)
     };
     if let Some(report) =
         core.call_async(CONTROL, move |core| decide(core.clone())).await.ok_or(Status::INTERNAL_ERROR)??
@@ -81,16 +81,23 @@ pub async fn execute(core: Core, queue: Rc<IoQueue>, slot: u16, nsid: u32, comma
     Ok(())
 }
 
-async fn notify(core: &Core, subsystem: &Subsystem, nsid: u32, notices: &Notices, aborts: bool) -> Result<(), Status> {
+async fn notify(
+    core: &Core,
+    subsystem: &Subsystem,
+    nsid: u32,
+    notices: &Notices,
+    aborts: Option<&Reservations>,
+) -> Result<(), Status> {
     let mut fenced = Vec::new();
     for controller in subsystem.controllers() {
         for (_, kind) in notices.iter().filter(|(host, _)| host.into_bytes() == controller.hostid()) {
             if controller.inbox.borrow_mut().put(nsid, *kind) {
                 controller.raise(core, AsyncEvent::ReservationLog);
             }
-            if aborts && *kind == notification::REGISTRATION_PREEMPTED {
-                fenced.extend(controller.queues());
-            }
+        }
+        // Also those of an earlier attempt, which had no time to wait for them.
+        if aborts.is_some_and(|state| state.key_of(Uuid::from_bytes(controller.hostid())).is_none()) {
+            fenced.extend(controller.queues());
         }
     }
     let settle =

@@ -69,6 +69,12 @@ fn a_queue_without_a_proof_executes_nothing_even_beside_one_that_was_let_in() {
         );
         assert_eq!(admin.identify(1, 0).0.status(), Status::AUTHENTICATION_REQUIRED);
     }
-    assert_eq!(admins[0].connect_as(HOST, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).status(), Status::CONNECT_CONTROLLER_BUSY);
+    std::thread::sleep(Duration::from_millis(1100));
+    assert_eq!(admins[0].connect_as(HOST, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).status(), Status::SUCCESS);
+    assert_eq!(
+        engine.ok("nvmf_subsystem_get_controllers", json!({ "nqn": SUBSYSTEM })).as_array().unwrap().len(),
+        1 + 16
+    );
+    admins[1].wait_closed();
     assert_eq!(before.io(read, 512, &[]).0.status(), Status::SUCCESS);
 }
