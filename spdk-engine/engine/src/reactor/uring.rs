@@ -234,7 +234,8 @@ impl Driver for UringDriver {
     fn unwatch(&mut self, _fd: RawFd, token: u64) {
         self.watched.remove(&token);
         for kind in [KIND_READ, KIND_WRITE] {
-            let entry = opcode::PollRemove::new(kind << KIND_SHIFT | token).build();
+            // PollRemove fails on a poll that is just firing, which then keeps the socket open for good.
+            let entry = opcode::AsyncCancel::new(kind << KIND_SHIFT | token).build();
             self.push(entry.user_data(KIND_CANCEL << KIND_SHIFT));
         }
         // The descriptor is closed right after this call: the removal must reach the kernel before that.
