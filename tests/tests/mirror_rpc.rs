@@ -101,6 +101,20 @@ fn commands_for_which_a_mirror_has_no_room_wait_until_it_has() {
 }
 
 #[test]
+fn a_volume_of_more_blocks_than_a_command_counts_is_flushed() {
+    const NQN: &str = "nqn.2026-11.io.addax:volume:large";
+    let engine = Engine::start(&["-m", "0x1"]).unwrap();
+    engine.rpc("bdev_null_create", json!({"name": "Ma", "num_blocks": 1_u64 << 32, "block_size": 4096})).unwrap();
+    let mut config = config(&["a"], &[]);
+    config["size"] = json!(16_u64 << 40);
+    let request = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v", "block_size": 4096,
+        "size_bytes": config["size"], "config": config, "legs": [{"replica": "a", "bdev_name": "Ma"}]});
+    engine.rpc("addax_mirror_create", request).unwrap();
+    let port = engine.export("V", NQN, free_port().unwrap()).unwrap().port();
+    e2e::nvme_tcp::Namespace::connect(port, NQN, 1).unwrap().flush().unwrap();
+}
+
+#[test]
 fn bad_parameters_are_refused_and_leave_nothing() {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     engine.rpc("bdev_malloc_create", json!({"name": "Ma", "num_blocks": SIZE / 4096, "block_size": 4096})).unwrap();

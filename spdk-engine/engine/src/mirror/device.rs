@@ -450,7 +450,7 @@ impl Device {
         if self.state.get() == State::Stopped {
             return core.complete(io, Status::INTERNAL_PATH_ERROR);
         }
-        let (lba, Ok(blocks)) = (io.lba, u32::try_from(io.blocks)) else {
+        let (lba, Ok(blocks)) = (io.lba, u32::try_from(if op == Op::Flush { 0 } else { io.blocks })) else {
             return core.complete(io, Status::INVALID_FIELD.with_dnr());
         };
         let id = HostId(self.hosts.borrow_mut().insert(io) as u64);
