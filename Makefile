@@ -124,7 +124,7 @@ faults: setup programs ## faults of managers and of the API server under load, w
 	ADDAX_FAULT_SECONDS=60 $(TEST) --test manager_faults -- --nocapture
 
 deaths: setup programs ## revert, delete and clone with a death at each of their steps
-	ADDAX_DEATHS=all $(TEST) --test snapshot_deaths -- --nocapture --test-threads=1
+	ADDAX_DEATHS_FROM=1 $(TEST) --test snapshot_deaths -- --nocapture --test-threads=1
 
 coverage: ## lines of the plans that their own tests run; fails below 95 % (LLVM_BIN: llvm-cov and llvm-profdata of rustc's LLVM)
 	tests/coverage.py

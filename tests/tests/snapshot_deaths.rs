@@ -2,8 +2,8 @@
 //! them: a volume holds one state or the other in the end, and all copies are equal (rule 19).
 //!
 //! Each verb runs once undisturbed, which lists its [steps](e2e::steps). Then it runs again for each step and each of three deaths right
-//! before it: of the volume's engine, of a replica's data plane, of the agent that takes the step. `ADDAX_DEATHS=all` (`make deaths`) runs
-//! all these cases; without it [`SHARE`] of each verb run.
+//! before it: of the volume's engine, of a replica's data plane, of the agent that takes the step. `ADDAX_DEATHS_FROM=1` (`make deaths`) runs
+//! all these cases, from that one on; without it [`SHARE`] of each verb run.
 //!
 //! The load generator keeps a log of what a volume holds; copies of it say what may be there.
 #![allow(clippy::unwrap_used)]
@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use e2e::cluster::{Load, LocalCluster, Target};
 use e2e::steps::{Step, Steps};
 use nix::sys::signal::Signal;
+use serde_json::{Value, json};
 
 const VOLUME: &str = "data";
 const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M"];
@@ -112,10 +113,10 @@ impl Scene {
             victims.iter().flat_map(|victim| steps.iter().map(|step| (step.clone(), *victim))).collect();
         // Exports and connections are made anew by the next agent, wherever the last one was.
         cases.retain(|(step, victim)| !matches!(victim, Victim::Agent) || !step.name.contains("nvm"));
-        let all = std::env::var("ADDAX_DEATHS").is_ok_and(|which| which == "all");
-        let stride = if all { 1 } else { cases.len().div_ceil(SHARE) };
+        let from = std::env::var("ADDAX_DEATHS_FROM").map(|number| number.parse::<usize>().unwrap() - 1);
+        let stride = if from.is_ok() { 1 } else { cases.len().div_ceil(SHARE) };
         let (mut rounds, mut shown, mut missed) = (2.., 0, Vec::new());
-        for (number, case) in cases.iter().enumerate().skip(stride / 2).step_by(stride) {
+        for (number, case) in cases.iter().enumerate().skip(from.unwrap_or(stride / 2)).step_by(stride) {
             println!("{} of {}: {case:?}", number + 1, cases.len());
             let reached = rounds.by_ref().take(3).any(|number| round(number, Some(case)).contains(&case.0));
             if reached { shown += 1 } else { missed.push(case) }
@@ -139,12 +140,16 @@ impl Scene {
 
     /// Detaches the volume, and compares its copies on the disks.
     fn detach(&self) {
+        // Heads of before may still be there, and a copy that missed a revert is rebuilt into the one that it had.
+        let served = ["node-1", "node-2", "node-3"].map(|node| {
+            let subsystems = self.cluster.rpc(node, "nvmf_get_subsystems", Value::Null).unwrap();
+            let is_copy = |one: &&Value| one["nqn"].to_string().contains(&format!(":replica:{VOLUME}-"));
+            let name = &subsystems.as_array().unwrap().iter().find(is_copy).unwrap()["namespaces"][0]["bdev_name"];
+            self.cluster.rpc(node, "bdev_get_bdevs", json!({ "name": name })).unwrap()[0]["aliases"][0].take()
+        });
         self.cluster.cli(&["volume", "detach", VOLUME]).unwrap();
-        // A head of before may be there for a moment more.
-        let record = self.cluster.volume(VOLUME).unwrap();
-        let head = record["status"]["config"]["snapshots"]["head"].as_str().unwrap_or_default().replace('-', "");
         let mut images = self.cluster.images(VOLUME, &[]).unwrap();
-        images.retain(|(name, _)| name.ends_with(&head));
+        images.retain(|(name, _)| served.iter().any(|alias| alias.as_str().unwrap().ends_with(name)));
         let names: Vec<&String> = images.iter().map(|(name, _)| name).collect();
         assert_eq!(images.len(), 3, "{names:?}");
         assert!(images.windows(2).all(|pair| pair[0].1 == pair[1].1), "the copies of the volume differ");
