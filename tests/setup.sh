@@ -13,6 +13,8 @@ need nvme nvme-cli
 need mke2fs e2fsprogs
 need fio fio
 need openssl openssl
+need pkg-config pkg-config
+pkg-config --exists openssl 2>/dev/null || missing="$missing libssl-dev"
 need python3 python3
 python3 -m pip --version >/dev/null 2>&1 || missing="$missing python3-pip"
 need xz xz-utils

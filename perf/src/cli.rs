@@ -240,7 +240,7 @@ impl TargetArgs {
     pub fn session(&self) -> SessionParams {
         let hostid = self.host_id.unwrap_or_else(|| Uuid::new_v5(&Uuid::NAMESPACE_OID, self.host_nqn.as_bytes()));
         let controller = ControllerParams {
-            dhchap: None,
+            keys: Default::default(),
             address: self.target,
             from: None,
             subnqn: self.nqn.clone(),

@@ -11,6 +11,8 @@
 //! *Cost.* A step with the largest group takes tens of milliseconds: not for a reactor.
 //!
 //! *When things fail.* The first [`Failure`] ends a transaction.
+//!
+//! The keys of TLS are in [`psk`].
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -18,6 +20,7 @@ pub mod controller;
 mod group;
 pub mod host;
 mod message;
+pub mod psk;
 mod secret;
 #[cfg(test)]
 mod tests;

@@ -44,16 +44,8 @@ impl Secret {
         else {
             return Err(SecretError::Form);
         };
-        let decoded = Zeroizing::new(STANDARD.decode(encoded).map_err(|_| SecretError::Form)?);
-        let (bytes, crc) = decoded.split_last_chunk().ok_or(SecretError::Length(0))?;
-        if ![32, 48, 64].contains(&bytes.len()) {
-            return Err(SecretError::Length(bytes.len()));
-        }
-        if checksum(CrcAlgorithm::Crc32IsoHdlc, bytes) != u64::from(u32::from_le_bytes(*crc)) {
-            return Err(SecretError::Checksum);
-        }
         let transform = Hash::ALL.into_iter().find(|hash| *hash as u8 == digit - b'0');
-        Ok(Self { bytes: bytes.to_vec().into(), transform })
+        Ok(Self { bytes: checked(encoded, &[32, 48, 64])?, transform })
     }
 
     /// The key of the responses of `nqn` (8.13.5.7).
@@ -62,4 +54,17 @@ impl Secret {
         let bound = self.transform.map(|by| hmac::sign(&hmac::Key::new(by.hmac(), &self.bytes), text.as_bytes()));
         hmac::Key::new(hash.hmac(), bound.as_ref().map_or(&self.bytes[..], AsRef::as_ref))
     }
+}
+
+/// The bytes in the base64 of a secret and its CRC-32.
+pub(crate) fn checked(encoded: &[u8], lengths: &[usize]) -> Result<Zeroizing<Vec<u8>>, SecretError> {
+    let decoded = Zeroizing::new(STANDARD.decode(encoded).map_err(|_| SecretError::Form)?);
+    let (bytes, crc) = decoded.split_last_chunk().ok_or(SecretError::Length(0))?;
+    if !lengths.contains(&bytes.len()) {
+        return Err(SecretError::Length(bytes.len()));
+    }
+    if checksum(CrcAlgorithm::Crc32IsoHdlc, bytes) != u64::from(u32::from_le_bytes(*crc)) {
+        return Err(SecretError::Checksum);
+    }
+    Ok(bytes.to_vec().into())
 }

@@ -9,8 +9,11 @@ use std::cell::RefCell;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use nvme_auth::{Algorithms, Secret, Terms};
+use engine_tls::Suite;
+use nvme_auth::psk::{Psk, TlsKey};
+use nvme_auth::{Algorithms, Hash, Secret, Terms};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -21,6 +24,8 @@ use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// Permission bits of others than the owner.
 const OTHERS: u32 = 0o077;
+/// Bytes of a file with a key of NVMe.
+const SECRET_BYTES_MAX: usize = 256;
 
 #[derive(Default)]
 struct Keyring(RefCell<Vec<FileKey>>);
@@ -119,6 +124,107 @@ fn get(app: &App) -> Value {
     shown.collect()
 }
 
+/// Names of the keys of DH-HMAC-CHAP.
+#[derive(Debug, Clone, Default, Deserialize)]
+pub struct KeyNames {
+    pub dhchap_key: Option<String>,
+    pub dhchap_ctrlr_key: Option<String>,
+}
+
+/// The keys between one host and one subsystem, at either end; its clones, which queues on all cores have, see every change.
+/// I/O never looks at them.
+#[derive(Debug, Clone, Default)]
+pub struct HostKeys(Arc<Mutex<InUse>>);
+
+#[derive(Debug, Default)]
+struct InUse {
+    dhchap: (KeyNames, Option<Terms>),
+    psk: Option<(String, Psk)>,
+}
+
+impl HostKeys {
+    fn lock(&self) -> MutexGuard<'_, InUse> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the keys of DH-HMAC-CHAP; gives the former ones.
+    pub fn set(&self, names: KeyNames, terms: Option<Terms>) -> (KeyNames, Option<Terms>) {
+        std::mem::replace(&mut self.lock().dhchap, (names, terms))
+    }
+
+    /// What the host has to prove now, if anything.
+    pub fn terms(&self) -> Option<Terms> {
+        self.lock().dhchap.1.clone()
+    }
+
+    /// Replaces the key of TLS, which comes with its name.
+    pub fn set_psk(&self, psk: Option<(String, Psk)>) {
+        self.lock().psk = psk;
+    }
+
+    /// What new connections are encrypted by, if they are.
+    pub fn psk(&self) -> Option<Psk> {
+        self.lock().psk.as_ref().map(|(_, psk)| psk.clone())
+    }
+
+    /// `object` with the names of the keys of DH-HMAC-CHAP.
+    pub fn named_in(&self, mut object: Value) -> Value {
+        let names = self.lock().dhchap.0.clone();
+        for (field, name) in [("dhchap_key", names.dhchap_key), ("dhchap_ctrlr_key", names.dhchap_ctrlr_key)] {
+            if let Some(name) = name {
+                object[field] = json!(name);
+            }
+        }
+        object
+    }
+
+    /// `params` with the names of all keys.
+    pub fn saved_in(&self, mut params: Value) -> Value {
+        if let Some((name, _)) = &self.lock().psk {
+            params["psk"] = json!(name);
+        }
+        self.named_in(params)
+    }
+}
+
+/// The key of TLS between a host and a subsystem with its name, by that name; none without one.
+///
+/// # Errors
+/// Invalid parameters, with the field and what is wrong with it.
+pub fn psk(app: &App, (hostnqn, subnqn): (&str, &str), name: Option<&str>) -> Result<Option<(String, Psk)>, RpcError> {
+    let Some(name) = name else { return Ok(None) };
+    if hostnqn.contains(' ') || subnqn.contains(' ') {
+        return Err(refuse("psk", name, "allowed only between NQNs without spaces, which part them in an identity"));
+    }
+    Ok(Some((name.to_owned(), parsed(app, "psk", name, SECRET_BYTES_MAX, Psk::parse)?)))
+}
+
+/// A key of NVMe as TLS takes it.
+#[must_use]
+pub fn tls_key(TlsKey { identity, hash, bytes }: TlsKey) -> engine_tls::Key {
+    let suite = if hash == Hash::Sha256 { Suite::Aes128GcmSha256 } else { Suite::Aes256GcmSha384 };
+    engine_tls::Key { identity: identity.into_bytes(), suite, secret: bytes }
+}
+
+/// What `parse` makes of the key that the parameter `field` names, which has at most `most` bytes.
+///
+/// # Errors
+/// Invalid parameters, with the field and what is wrong with it.
+pub fn parsed<T, E: std::fmt::Display>(
+    app: &App,
+    field: &str,
+    name: &str,
+    most: usize,
+    parse: impl FnOnce(&[u8]) -> Result<T, E>,
+) -> Result<T, RpcError> {
+    let text = read(app, name, most).map_err(|errno| refuse(field, name, &RpcError::errno(errno).message))?;
+    parse(&text).map_err(|error| refuse(field, name, &error.to_string()))
+}
+
+fn refuse(field: &str, name: &str, why: &str) -> RpcError {
+    RpcError::invalid_params(format!("Invalid parameters: {field} {name:?}: {why}"))
+}
+
 /// The terms of DH-HMAC-CHAP between a host and a subsystem, by the names of the host's and the controller's key; none without keys.
 ///
 /// # Errors
@@ -129,14 +235,7 @@ pub fn dhchap_terms(
     keys: (Option<&str>, Option<&str>),
     algorithms: Algorithms,
 ) -> Result<Option<Terms>, RpcError> {
-    const SECRET_BYTES_MAX: usize = 256;
-    let refuse =
-        |field, name, why: &str| RpcError::invalid_params(format!("Invalid parameters: {field} {name:?}: {why}"));
-    let secret = |field, name| {
-        let text =
-            read(app, name, SECRET_BYTES_MAX).map_err(|errno| refuse(field, name, &RpcError::errno(errno).message))?;
-        Secret::parse(&text).map_err(|error| refuse(field, name, &error.to_string()))
-    };
+    let secret = |field, name| parsed(app, field, name, SECRET_BYTES_MAX, Secret::parse);
     match keys {
         (None, None) => Ok(None),
         (None, Some(name)) => Err(refuse("dhchap_ctrlr_key", name, "allowed only with a dhchap_key")),

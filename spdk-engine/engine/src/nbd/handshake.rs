@@ -4,8 +4,8 @@
 
 use std::io;
 
-use super::socket::Socket;
 use super::wire::{ALLOCATION_ID, Agreed, Offer, PAYLOAD_BYTES_MAX, Reader, fields};
+use crate::reactor::socket::Socket;
 
 /// A client that lists exports asks twice for each.
 const OPTIONS_MAX: usize = 4096;

@@ -8,7 +8,6 @@
 
 mod handshake;
 mod server;
-mod socket;
 #[cfg(test)]
 mod tests;
 mod transmission;

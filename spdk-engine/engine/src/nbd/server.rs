@@ -11,7 +11,6 @@ use std::sync::Arc;
 use futures::channel::oneshot;
 use futures::future::{FutureExt, RemoteHandle, Shared, join_all};
 
-use super::socket::{Socket, Watched};
 use super::wire::Offer;
 use super::{Exported, handshake, transmission};
 use crate::app::App;
@@ -19,6 +18,7 @@ use crate::bdev::registry::Desc;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::net::{Listener, Stream};
+use crate::reactor::socket::{Socket, Watched};
 use crate::reactor::wait::Waiters;
 
 /// Connections of one socket that are in their handshake, and how long that may take.

@@ -15,12 +15,12 @@ use std::sync::Arc;
 use addax_hugepages::{Buf, BufSlice};
 use futures::future::{Either, join_all, select};
 
-use super::socket::Socket;
 use super::wire::{Agreed, Command, Error, PAYLOAD_BYTES_MAX, Request};
 use crate::bdev::awaited::{PIECE_BYTES, pieces, try_run};
 use crate::bdev::{Bdev, Bufs, Chan, IoOp};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
+use crate::reactor::socket::Socket;
 use crate::reactor::wait::Waiters;
 
 const REQUESTS_MAX: u32 = 128;

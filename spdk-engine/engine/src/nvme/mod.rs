@@ -6,7 +6,7 @@
 //! | [`ctrl`], [`scan`] | an attached controller, its sessions and its namespaces | control |
 //! | [`queue`], [`task`] | its I/O queue on a core, and the I/O on it | data |
 //! | [`device`], [`shared`] | the block device; what all cores know of a controller | both |
-//! | [`options`], [`rpc`] | options, `bdev_nvme_*` methods, saved configuration | control |
+//! | [`options`], [`rpc`], `keys` | options, `bdev_nvme_*` methods, saved configuration | control |
 //!
 //! *Invariants.* I/O of a session that was lost is either replayed on the next, after the old connection was closed, or
 //! completed with a path error, as the attach decided; never both, and never is it forgotten. Every command has a
@@ -17,6 +17,7 @@
 pub mod ctrl;
 pub mod device;
 pub mod host;
+mod keys;
 pub mod options;
 pub mod queue;
 pub mod rpc;
@@ -31,4 +32,5 @@ use crate::rpc::Methods;
 /// Adds this module's methods.
 pub fn register(methods: &mut Methods) {
     rpc::register(methods);
+    keys::register(methods);
 }

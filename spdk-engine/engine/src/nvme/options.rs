@@ -265,7 +265,7 @@ impl Attach {
         if timeouts.is_valid() { Ok(timeouts) } else { Err(RpcError::errno(libc::EINVAL)) }
     }
 
-    /// The parameters that make the same controller again.
+    /// The parameters that make the same controller again, but for its keys, which may have changed.
     #[must_use]
     pub fn to_config(&self, timeouts: Timeouts) -> Value {
         let mut config = json!({
@@ -287,13 +287,7 @@ impl Attach {
             "max_bdevs": self.max_bdevs,
             "disable_sq_flow_control": self.disable_sq_flow_control,
         });
-        let texts = [
-            ("hostnqn", &self.hostnqn),
-            ("hostaddr", &self.hostaddr),
-            ("hostsvcid", &self.hostsvcid),
-            ("dhchap_key", &self.dhchap_key),
-            ("dhchap_ctrlr_key", &self.dhchap_ctrlr_key),
-        ];
+        let texts = [("hostnqn", &self.hostnqn), ("hostaddr", &self.hostaddr), ("hostsvcid", &self.hostsvcid)];
         for (name, text) in texts {
             if let Some(text) = text {
                 config[name] = json!(text);

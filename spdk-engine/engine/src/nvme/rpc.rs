@@ -38,7 +38,8 @@ pub fn register(m: &mut Methods) {
         let options = serde_json::to_value(&*table.options.borrow()).unwrap_or_default();
         let mut entries = vec![("bdev_nvme_set_options".to_owned(), options)];
         for ctrl in table.by_name.borrow().values().filter(|c| c.is_attached()) {
-            entries.push(("bdev_nvme_attach_controller".to_owned(), ctrl.attach.to_config(ctrl.timeouts)));
+            let params = ctrl.params.keys.saved_in(ctrl.attach.to_config(ctrl.timeouts));
+            entries.push(("bdev_nvme_attach_controller".to_owned(), params));
         }
         entries
     });
@@ -138,17 +139,11 @@ fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
     if !(1..=IO_QUEUES_MAX).contains(&request.num_io_queues) {
         return Err(invalid(format!("num_io_queues {}: 1 to {IO_QUEUES_MAX} is allowed", request.num_io_queues)));
     }
-    if request.psk.is_some() {
-        return Err(RpcError::errno(libc::ENOTSUP));
-    }
     let timeouts = request.timeouts(&options)?;
     // Hosts of different names are different hosts to a target, and so are different processes.
     let hostid = Uuid::new_v5(&app.instance(), hostnqn.as_bytes()).into_bytes();
-    let keys = (request.dhchap_key.as_deref(), request.dhchap_ctrlr_key.as_deref());
-    let algorithms =
-        nvme_auth::Algorithms { hashes: options.dhchap_digests.clone(), groups: options.dhchap_dhgroups.clone() };
     let params = ControllerParams {
-        dhchap: crate::keyring::dhchap_terms(app, (&hostnqn, &subnqn), keys, algorithms)?,
+        keys: super::keys::of_attach(app, &request, (&hostnqn, &subnqn))?,
         address,
         from,
         subnqn: subnqn.clone(),

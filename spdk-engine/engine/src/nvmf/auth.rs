@@ -8,19 +8,17 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use addax_hugepages::BufSlice;
+use nvme_auth::MESSAGE_BYTES_MAX;
 use nvme_auth::controller::Transaction;
-use nvme_auth::{MESSAGE_BYTES_MAX, Terms};
 use nvme_wire::command::opcode;
 use nvme_wire::fabrics::{AuthTransfer, FabricsCommand, fctype};
 use nvme_wire::{Sqe, Status};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use super::conn::Conn;
 use super::log_limit::LogLimit;
+use crate::keyring::HostKeys;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::{Core, worker};
 
@@ -28,39 +26,6 @@ use crate::reactor::{Core, worker};
 pub const PROOF_NS: Nanos = 60 * NANOS_PER_S;
 /// How long a queue stays after a failure.
 const FAILED_NS: Nanos = 100 * NANOS_PER_MS;
-
-/// Names in the keyring.
-#[derive(Debug, Clone, Default, Deserialize)]
-pub struct KeyNames {
-    pub dhchap_key: Option<String>,
-    pub dhchap_ctrlr_key: Option<String>,
-}
-
-/// The keys of one host of one subsystem, shared with its queues on all cores. I/O never looks at them.
-#[derive(Debug, Clone, Default)]
-pub struct HostKeys(Arc<Mutex<(KeyNames, Option<Terms>)>>);
-
-impl HostKeys {
-    pub fn set(&self, names: KeyNames, terms: Option<Terms>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (names, terms);
-    }
-
-    /// What the host has to prove now, if anything.
-    pub fn terms(&self) -> Option<Terms> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).1.clone()
-    }
-
-    /// `object` with the names of the keys.
-    pub fn named_in(&self, mut object: Value) -> Value {
-        let names = self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone();
-        for (field, name) in [("dhchap_key", names.dhchap_key), ("dhchap_ctrlr_key", names.dhchap_ctrlr_key)] {
-            if let Some(name) = name {
-                object[field] = json!(name);
-            }
-        }
-        object
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {

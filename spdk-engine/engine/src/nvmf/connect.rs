@@ -1,6 +1,6 @@
 //! Connections before they belong to a controller, and the Connect command that decides where they belong.
 //!
-//! *Flow.* accepted → ICReq → Connect → admin queue: a new [`Controller`] here; I/O queue: moved to a data core.
+//! *Flow.* accepted → TLS handshake, if the host begins one → ICReq → Connect → admin queue: a new [`Controller`] here; I/O queue: moved to a data core.
 //!
 //! *Invariants.* A connection that has not connected within [`CONNECT_NS`] is closed. A host's Connect to an admin queue
 //! is answered only after everything has completed that its older connections to the subsystem had brought in, so that
@@ -8,11 +8,12 @@
 //!
 //! *When things fail.* A refused Connect leaves the connection as it was; the host may try again until the deadline.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use futures::future::join_all;
+use futures::FutureExt;
+use futures::future::{AbortHandle, abortable, join_all};
 use nvme_wire::command::opcode;
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectError, ConnectResponse, FabricsCommand};
 use nvme_wire::{Nqn, Sqe, Status};
@@ -22,12 +23,14 @@ use super::conn::{Conn, Owner};
 use super::controller::{Association, Controller};
 use super::poll_group::{self, Adoption};
 use super::queues::{self, QueueRef};
+use super::secure::{self, Channel, Opened};
 use super::session::{Completion, Session};
 use super::subsystem::Subsystem;
 use super::target::{MAKES_WAY_NS, Target};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;
+use crate::reactor::socket::Socket;
 use crate::reactor::timer::TimerId;
 
 /// How long a connection may be without a controller.
@@ -48,6 +51,9 @@ pub struct Greeter {
     target: Weak<Target>,
     listen: Address,
     deadline: Cell<Option<TimerId>>,
+    /// Ends the task that has the socket before the PDUs begin.
+    opening: Cell<Option<AbortHandle>>,
+    channel: RefCell<Channel>,
     /// A Connect is being worked on.
     busy: Cell<bool>,
     ended: Cell<bool>,
@@ -64,6 +70,8 @@ impl Greeter {
             target: Rc::downgrade(target),
             listen,
             deadline: Cell::new(None),
+            opening: Cell::new(None),
+            channel: RefCell::default(),
             busy: Cell::new(false),
             ended: Cell::new(false),
         });
@@ -75,13 +83,37 @@ impl Greeter {
             }
         };
         greeter.deadline.set(Some(core.after(CONNECT_NS, Rc::new(expire))));
-        conn.start(core, greeter);
+        conn.set_owner(Rc::clone(&greeter) as Rc<dyn Owner>);
+        let (task, opening) = abortable(Rc::clone(&greeter).open(core.clone(), conn));
+        greeter.opening.set(Some(opening));
+        core.spawn(task.map(drop));
+    }
+
+    async fn open(self: Rc<Self>, core: Core, conn: Rc<Conn>) {
+        let Some(stream) = conn.lend() else { return };
+        match secure::open(Socket::new(&core, stream), &self.target).await {
+            Ok(Some(Opened { stream, channel, first_byte })) => {
+                self.channel.replace(channel);
+                conn.take_back(stream, first_byte);
+                return conn.start(&core, self);
+            }
+            Ok(None) => {}
+            Err(error) => {
+                if let Some(left_out) = self.may_log(&core) {
+                    tracing::warn!(peer = ?conn.peer, %error, left_out, "TLS handshake failed");
+                }
+            }
+        }
+        self.drop_conn(&core, &conn);
     }
 
     /// The connection leaves this state, one way or another.
     fn leave(&self, core: &Core) {
         if self.ended.replace(true) {
             return;
+        }
+        if let Some(opening) = self.opening.take() {
+            opening.abort();
         }
         if let Some(timer) = self.deadline.take() {
             core.cancel(timer);
@@ -119,21 +151,21 @@ impl Greeter {
 
     async fn decide(&self, core: &Core, conn: &Rc<Conn>, slot: u16, request: &Request) -> Result<(), Completion> {
         let target = self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?;
-        let subsystem = admit(&target, self.listen, request)?;
+        let subsystem = admit(&target, self.listen, &self.channel.borrow(), request)?;
         if request.command.qid == 0 {
             // A name alone must not end or hold up the sessions of a host that has a key: that follows its proof.
             if subsystem.keys_of(&request.host).and_then(|keys| keys.terms()).is_none() {
                 settle_older(core, &subsystem, &request.host, request.data.hostid).await?;
             }
             // Things may have changed meanwhile.
-            let subsystem = admit(&target, self.listen, request)?;
+            let subsystem = admit(&target, self.listen, &self.channel.borrow(), request)?;
             return self.connect_admin(core, &target, &subsystem, conn, slot, request);
         }
         let duplicate = |c: Rc<Controller>| c.has_qid(request.command.qid);
         if subsystem.controller(request.data.cntlid).is_some_and(duplicate) {
             core.sleep(DUPLICATE_RETRY_NS).await;
         }
-        let subsystem = admit(&target, self.listen, request)?;
+        let subsystem = admit(&target, self.listen, &self.channel.borrow(), request)?;
         self.connect_io(core, &target, &subsystem, conn, slot, request)
     }
 
@@ -311,12 +343,12 @@ fn host_name(field: &[u8]) -> Option<Rc<str>> {
 }
 
 /// The subsystem that the host asks for, if it may have it.
-fn admit(target: &Target, listen: Address, request: &Request) -> Result<Rc<Subsystem>, Completion> {
+fn admit(target: &Target, listen: Address, channel: &Channel, request: &Request) -> Result<Rc<Subsystem>, Completion> {
     let subsystem = target.subsystem(request.subnqn.as_str()).filter(|s| !s.is_deleting());
     let subsystem = subsystem.ok_or(invalid(ConnectError::SUBNQN))?;
     // The discovery subsystem answers on every listener of the target.
     let listens = subsystem.is_discovery() || subsystem.listener(listen).is_some();
-    if !subsystem.allows(&request.host) || !listens {
+    if !subsystem.allows(&request.host) || !listens || !channel.is_for(&request.host, &subsystem, listen) {
         return Err(Status::CONNECT_INVALID_HOST.into());
     }
     if subsystem.has_moved_away() {

@@ -1,6 +1,6 @@
 //! The discovery log page.
 //!
-//! *Invariants.* A host sees only what it may connect to. The page changes only together with its generation.
+//! *Invariants.* A host sees only what it may connect to, and whether it needs TLS there. The page changes only together with its generation.
 
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog, ExtendedAttribute, exattype};
 
@@ -19,7 +19,9 @@ pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
         listeners.reverse();
         for listener in listeners {
             let depth = controller.options.max_aq_depth;
-            entries.push(DiscoveryEntry::tcp(subsystem.nqn(), listener.address.0, listener.port, depth));
+            let entry = DiscoveryEntry::tcp(subsystem.nqn(), listener.address.0, listener.port, depth);
+            let needs_tls = listener.is_secure || subsystem.psk_of(controller.host()).is_some();
+            entries.push(if needs_tls { entry.secured() } else { entry });
             labels.push(subsystem.config.admin_label.clone());
         }
     }

@@ -3,7 +3,7 @@
 //! | Module | Job | Core |
 //! |---|---|---|
 //! | [`target`], [`subsystem`] | subsystems, listening sockets, hosts, namespaces | control |
-//! | [`connect`] | connections up to their Connect | control |
+//! | [`connect`], `secure` | connections up to their Connect; TLS | control |
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`], [`events`], [`discovery`] | admin queues | control |
 //! | [`poll_group`], [`io`], `sequences` | I/O queues | data |
 //! | [`session`] | the PDU state machine, without I/O | both |
@@ -43,6 +43,7 @@ pub mod poll_group;
 pub mod queues;
 pub mod reservation;
 mod rpc;
+mod secure;
 mod sequences;
 pub mod session;
 pub mod subsystem;

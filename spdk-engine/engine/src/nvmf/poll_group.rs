@@ -22,7 +22,7 @@ use nvme_wire::Status;
 use uuid::Uuid;
 
 use super::ana::AnaStates;
-use super::auth::{Gate, HostKeys};
+use super::auth::Gate;
 use super::conn::{Conn, Owner};
 use super::io;
 use super::queues::{self, QueueKey};
@@ -31,6 +31,7 @@ use super::sequences::Turns;
 use super::session::Session;
 use crate::bdev::registry::Entry;
 use crate::bdev::{Chan, IoSink, IoStatus};
+use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;

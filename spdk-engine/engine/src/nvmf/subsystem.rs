@@ -15,18 +15,19 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use futures::future::join_all;
+use nvme_auth::psk::Psk;
 use nvme_wire::Nqn;
 use nvme_wire::ana::AnaState;
 use uuid::Uuid;
 
 use super::address::Address;
 use super::ana::AnaStates;
-use super::auth::HostKeys;
 use super::controller::Controller;
 use super::poll_group::{self, NamespaceUse};
 use super::reservation::Keeper;
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
 use crate::bdev::{Bdev, BdevError, BdevInfo};
+use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::wait::Waiters;
@@ -67,6 +68,8 @@ pub struct SubsystemListener {
     /// Port number in the discovery log page.
     pub port: u16,
     pub ana: Arc<AnaStates>,
+    /// Only for connections with TLS.
+    pub is_secure: bool,
 }
 
 /// A namespace.
@@ -242,6 +245,12 @@ impl Subsystem {
         self.hosts.borrow().iter().find(|h| h.nqn.as_str() == host).map(|h| h.keys.clone())
     }
 
+    /// The key of TLS of a host of the list, if it has one.
+    #[must_use]
+    pub fn psk_of(&self, host: &str) -> Option<Psk> {
+        self.keys_of(host)?.psk()
+    }
+
     /// The allow-list, newest first.
     #[must_use]
     pub fn hosts(&self) -> Vec<Host> {
@@ -287,7 +296,7 @@ impl Subsystem {
     }
 
     /// Adds a listener to the list; the socket is the target's.
-    pub fn add_listener(&self, address: Address, state: AnaState) -> Result<(), SubsystemError> {
+    pub fn add_listener(&self, address: Address, state: AnaState, is_secure: bool) -> Result<(), SubsystemError> {
         if self.is_deleting() {
             return Err(SubsystemError::Deleting(self.nqn().clone()));
         }
@@ -301,7 +310,7 @@ impl Subsystem {
         let used = |port: &u16| listeners.iter().any(|l| l.port == *port);
         let port = (0..).find(|p| !used(p)).unwrap_or(0);
         let ana = Arc::new(AnaStates::new(self.config.max_namespaces, state));
-        listeners.push(SubsystemListener { address, port, ana });
+        listeners.push(SubsystemListener { address, port, ana, is_secure });
         Ok(())
     }
 

@@ -300,8 +300,9 @@ impl Target {
         subsystem: &Subsystem,
         address: Address,
         state: AnaState,
+        is_secure: bool,
     ) -> Result<(), SubsystemError> {
-        subsystem.add_listener(address, state)?;
+        subsystem.add_listener(address, state, is_secure)?;
         if let Err(error) = self.take_socket(address) {
             let _ = subsystem.remove_listener(address);
             return Err(SubsystemError::Listen { address, error: error.to_string() });

@@ -11,6 +11,8 @@ pub const JOBS_MAX: usize = 1024;
 
 /// For key exchanges.
 pub static KEYS: Worker = Worker { name: "keys", jobs: OnceLock::new() };
+/// For steps of TLS handshakes, which are not to wait behind the far longer key exchanges.
+pub static HANDSHAKES: Worker = Worker { name: "handshakes", jobs: OnceLock::new() };
 /// For small files that have to be durable.
 pub static FILES: Worker = Worker { name: "files", jobs: OnceLock::new() };
 

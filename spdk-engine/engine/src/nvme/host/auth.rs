@@ -1,4 +1,6 @@
-//! DH-HMAC-CHAP on one queue of the host. Every command has the deadline of admin commands; the key exchange runs beside the reactor.
+//! TLS and DH-HMAC-CHAP on one queue of the host. Every command has the deadline of admin commands; the key exchange runs beside the reactor.
+
+use std::io::ErrorKind;
 
 use addax_hugepages::Buf;
 use nvme_auth::{MESSAGE_BYTES_MAX, Terms, host};
@@ -7,8 +9,31 @@ use nvme_wire::fabrics::{AuthTransfer, FabricsCommand};
 use smallvec::smallvec;
 
 use super::admin::Admin;
-use super::{Command, Data, HostError};
-use crate::reactor::worker;
+use super::{Command, ControllerParams, Data, HostError};
+use crate::keyring::tls_key;
+use crate::reactor::net::Stream;
+use crate::reactor::socket::Socket;
+use crate::reactor::{Core, tls, worker};
+
+/// A fresh socket as the queue is to use it: after a TLS handshake if there is a key for one.
+pub(super) async fn secure(
+    core: &Core,
+    stream: Box<dyn Stream>,
+    params: &ControllerParams,
+) -> Result<Box<dyn Stream>, HostError> {
+    let Some(psk) = params.keys.psk() else { return Ok(stream) };
+    let key = psk.offer(&params.hostnqn, &params.subnqn).ok_or_else(|| HostError::Invalid {
+        field: "hostnqn",
+        value: params.hostnqn.clone(),
+        allowed: "at most 223 bytes are allowed",
+    })?;
+    let shaken = core.timeout(params.socket_ns, tls::connect(Socket::new(core, stream), tls_key(key))).await;
+    shaken.ok_or(HostError::Deadline { what: "TLS handshake" })?.map_err(|error| HostError::Handshake {
+        reason: error.to_string(),
+        // A firewall of this machine has the same kind of error.
+        is_denied: error.kind() == ErrorKind::PermissionDenied && error.raw_os_error().is_none(),
+    })
+}
 
 impl Admin<'_> {
     /// Proves the host, and has the controller prove itself if the terms ask for that.

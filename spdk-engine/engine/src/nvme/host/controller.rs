@@ -1,6 +1,6 @@
 //! An association with a controller: admin queue, bring-up, keep-alive, events, I/O queues.
 //!
-//! *Flow.* [`Controller::connect`]: socket → initialisation → Connect → properties (disable, enable, wait for ready) →
+//! *Flow.* [`Controller::connect`]: socket → TLS, with a key for it → initialisation → Connect → properties (disable, enable, wait for ready) →
 //! Identify → features (queues, events, keep-alive). Then [`Controller::watch`] starts keep-alives and event requests,
 //! [`Controller::namespaces`] reads the namespaces, and [`Controller::queue`] describes an I/O queue, which
 //! [`open_queue`] connects on any core.
@@ -26,12 +26,14 @@ use nvme_wire::property::{Capabilities, Configuration, offset};
 use nvme_wire::{Cqe, NulPadded, Sgl, Status};
 
 use super::admin::{Admin, parse};
+use super::auth::secure;
 use super::connection::{Conn, Owner};
 use super::data::Data;
 use super::identify::NamespaceInfo;
 use super::qpair::{ADMIN_IN_CAPSULE_BYTES, Command, Params};
 use super::slots::MAX_SLOTS;
 use super::{HostError, Loss};
+use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Net, Stream};
@@ -50,8 +52,8 @@ pub struct ControllerParams {
     pub subnqn: String,
     pub hostnqn: String,
     pub hostid: [u8; 16],
-    /// How to authenticate, if the controller asks for it or has to prove itself.
-    pub dhchap: Option<nvme_auth::Terms>,
+    /// How to encrypt; how to authenticate, if the controller asks for it or has to prove itself.
+    pub keys: HostKeys,
     pub header_digest: bool,
     pub data_digest: bool,
     /// Keep-alive timeout in milliseconds; 0 for none.
@@ -62,7 +64,7 @@ pub struct ControllerParams {
     pub io_queues: u32,
     /// Entries of an I/O queue; one less commands are in flight.
     pub queue_entries: u16,
-    /// Deadline of the socket and of the initialisation, each.
+    /// Deadline of the socket with its TLS handshake, and of the initialisation.
     pub socket_ns: Nanos,
     /// Deadline of a Fabrics Connect.
     pub connect_ns: Nanos,
@@ -106,6 +108,7 @@ pub struct Controller {
     keep_alive_ms: u32,
     /// It was asked for a sign of life and has not answered yet.
     asked: Cell<bool>,
+    authenticating: Cell<bool>,
     events: RefCell<Option<Rc<dyn ControllerEvents>>>,
 }
 
@@ -135,7 +138,7 @@ impl Controller {
     /// # Errors
     /// The first step that failed; see [`HostError`].
     pub async fn connect(core: &Core, net: &dyn Net, params: ControllerParams) -> Result<Rc<Self>, HostError> {
-        let stream = connect_socket(net, &params)?;
+        let stream = secure(core, connect_socket(net, &params)?, &params).await?;
         let queue = Params {
             depth: ADMIN_ENTRIES - 1,
             in_capsule: ADMIN_IN_CAPSULE_BYTES,
@@ -171,6 +174,7 @@ impl Controller {
             io_queues,
             keep_alive_ms,
             asked: Cell::new(false),
+            authenticating: Cell::new(false),
             params,
             events: RefCell::new(None),
         }))
@@ -208,6 +212,24 @@ impl Controller {
 
     fn admin<'a>(&'a self, core: &'a Core) -> Admin<'a> {
         Admin { core, conn: &self.conn, limit_ns: self.params.admin_ns }
+    }
+
+    /// Authenticates the admin queue once more, by the keys of now; without any there is nothing to do. I/O goes on meanwhile.
+    ///
+    /// # Errors
+    /// As at the Connect. A controller ends the association after a proof that has failed.
+    pub async fn authenticate(&self, core: &Core) -> Result<(), HostError> {
+        let Some(terms) = self.params.keys.terms() else { return Ok(()) };
+        self.authenticating.set(true);
+        let outcome = self.admin(core).authenticate(terms, 0).await;
+        self.authenticating.set(false);
+        outcome
+    }
+
+    /// Whether [`Self::authenticate`] runs.
+    #[must_use]
+    pub fn is_authenticating(&self) -> bool {
+        self.authenticating.get()
     }
 
     /// Starts keep-alives and event requests.
@@ -403,6 +425,7 @@ pub async fn open_queue(core: &Core, stream: Box<dyn Stream>, spec: &QueueSpec) 
         header_digest: spec.params.header_digest,
         data_digest: spec.params.data_digest,
     };
+    let stream = secure(core, stream, &spec.params).await?;
     let conn = Conn::open(core, stream, queue, spec.params.socket_ns).await?;
     let mut guard = Bringup { core, conn: Some(Rc::clone(&conn)) };
     let connect =
@@ -445,14 +468,15 @@ async fn fabrics_connect(
         return Err(HostError::Refused { status: cqe.status(), dw0: cqe.dw0.get() });
     }
     let response = ConnectResponse::from_dw0(cqe.dw0.get());
-    if (response.auth_required && params.dhchap.is_none()) || response.secure_channel_required {
+    let dhchap = params.keys.terms();
+    if (response.auth_required && dhchap.is_none()) || response.secure_channel_required {
         return Err(HostError::Refused { status: Status::AUTHENTICATION_REQUIRED, dw0: 0 });
     }
     // An impostor would simply not ask. Some controllers authenticate the admin queue alone.
     let is_due =
-        |terms: &&nvme_auth::Terms| response.auth_required || (terms.controller_secret.is_some() && connect.qid == 0);
-    if let Some(terms) = params.dhchap.as_ref().filter(is_due) {
-        Admin { core, conn, limit_ns: params.admin_ns }.authenticate(terms.clone(), connect.qid).await?;
+        |terms: &nvme_auth::Terms| response.auth_required || (terms.controller_secret.is_some() && connect.qid == 0);
+    if let Some(terms) = dhchap.filter(is_due) {
+        Admin { core, conn, limit_ns: params.admin_ns }.authenticate(terms, connect.qid).await?;
     }
     Ok(response)
 }

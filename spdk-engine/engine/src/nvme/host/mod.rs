@@ -9,7 +9,7 @@
 //! | [`slots`], [`data`] | command identifiers; the data of a command as a range over buffers |
 //! | [`connection`] | socket and queue pair on a core: sends, receives, deadlines, awaitable commands |
 //! | [`controller`] | an association: admin queue, bring-up, keep-alive, events, I/O queues |
-//! | `admin`, `auth` | admin commands one by one; DH-HMAC-CHAP |
+//! | `admin`, `auth` | admin commands one by one; TLS and DH-HMAC-CHAP |
 //! | [`identify`] | what a controller says of itself and of its namespaces |
 //!
 //! *Invariants.* Every command has a deadline, but for event requests. A session never outlives its connection: what is
@@ -64,6 +64,8 @@ pub enum HostError {
     Deadline { what: &'static str },
     #[error("the controller refuses the host or its parameters: {status}{}", refused_field(*.status, *.dw0))]
     Refused { status: Status, dw0: u32 },
+    #[error("TLS handshake: {reason}")]
+    Handshake { reason: String, is_denied: bool },
     #[error("authentication: {0}")]
     Authentication(#[from] nvme_auth::Failure),
     #[error("{what}: {status}")]
@@ -85,6 +87,7 @@ impl HostError {
     /// Whether the other side does not want this host (it was fenced, or never allowed).
     #[must_use]
     pub fn is_refused_host(&self) -> bool {
-        matches!(self, Self::Refused { status, .. } if status.is(Status::CONNECT_INVALID_HOST))
+        matches!(self, Self::Handshake { is_denied: true, .. })
+            || matches!(self, Self::Refused { status, .. } if status.is(Status::CONNECT_INVALID_HOST))
     }
 }

@@ -8,6 +8,7 @@ mod auth;
 mod faults;
 mod own;
 mod spdk;
+mod tls;
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -61,7 +61,7 @@ fn save_subsystem(subsystem: &Subsystem, entries: &mut Vec<Entry>) {
     for host in Target::hosts_in_order(subsystem) {
         entries.push(entry(
             "nvmf_subsystem_add_host",
-            host.keys.named_in(json!({ "nqn": nqn, "host": host.nqn.as_str() })),
+            host.keys.saved_in(json!({ "nqn": nqn, "host": host.nqn.as_str() })),
         ));
     }
     subsystem.with_namespaces(|all| {
@@ -75,7 +75,13 @@ fn save_listeners(subsystem: &Subsystem, entries: &mut Vec<Entry>) {
     let mut listeners = subsystem.listeners();
     listeners.reverse();
     for listener in listeners {
-        let params = json!({ "nqn": nqn, "listen_address": listener.address.to_json(), "secure_channel": false });
+        let mut params = json!({ "nqn": nqn, "listen_address": listener.address.to_json(), "secure_channel": false });
+        match (listener.is_secure, subsystem.allow_any_host.get()) {
+            (false, _) => {}
+            (true, false) => params["secure_channel"] = json!(true),
+            // Says the same, and is not refused where any host is allowed.
+            (true, true) => params["sock_impl"] = json!("ssl"),
+        }
         entries.push(entry("nvmf_subsystem_add_listener", params));
     }
 }

@@ -5,8 +5,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{named_subsystem, named_target};
-use crate::keyring::dhchap_terms;
-use crate::nvmf::auth::KeyNames;
+use crate::keyring::{self, KeyNames, dhchap_terms};
 use crate::nvmf::subsystem::SubsystemError;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
@@ -31,6 +30,14 @@ struct SetKeys {
     tgt_name: Option<String>,
     dhchap_key: Option<String>,
     dhchap_ctrlr_key: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SetPsk {
+    nqn: String,
+    host: String,
+    psk: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -66,10 +73,9 @@ pub fn register(methods: &mut Methods) {
         let subsystem = named_subsystem(&target, &add.nqn)?;
         let names = (add.keys.dhchap_key.as_deref(), add.keys.dhchap_ctrlr_key.as_deref());
         let terms = dhchap_terms(&app, (&add.host, &add.nqn), names, target.dhchap.borrow().clone())?;
-        if add.psk.is_some() {
-            tracing::warn!("host refused: TLS is not supported");
-            return Err(internal_error());
-        }
+        // SPDK's code for it.
+        let psk = keyring::psk(&app, (&add.host, &add.nqn), add.psk.as_deref())
+            .map_err(|error| RpcError::internal(error.message))?;
         let host = Nqn::new(&add.host).map_err(|error| {
             tracing::warn!(%error, "host refused");
             internal_error()
@@ -78,7 +84,19 @@ pub fn register(methods: &mut Methods) {
             tracing::warn!(%error, "host refused");
             internal_error()
         })?;
-        subsystem.keys_of(&add.host).ok_or_else(internal_error)?.set(add.keys, terms);
+        let keys = subsystem.keys_of(&add.host).ok_or_else(internal_error)?;
+        keys.set(add.keys, terms);
+        keys.set_psk(psk);
+        Ok(json!(true))
+    });
+    methods.add("addax_nvmf_set_psk", When::Runtime, |app, params| async move {
+        let SetPsk { nqn, host, psk } = decode(params, invalid_parameters)?;
+        let target = named_target(&app, None)?;
+        let keys = named_subsystem(&target, &nqn)?.keys_of(&host);
+        let keys =
+            keys.ok_or_else(|| RpcError::invalid_params(format!("host {host:?} is not on the list of {nqn}")))?;
+        keys.set_psk(keyring::psk(&app, (&host, &nqn), psk.as_deref())?);
+        target.discovery_changed(|concerned| concerned == host);
         Ok(json!(true))
     });
     methods.add("nvmf_subsystem_set_keys", When::Runtime, |app, params| async move {

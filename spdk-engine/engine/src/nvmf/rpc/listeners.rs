@@ -97,11 +97,6 @@ fn address(id: &TransportId) -> Result<Address, RpcError> {
     })
 }
 
-/// Socket implementations that mean plain TCP here.
-fn is_plain(sock_impl: Option<&str>) -> bool {
-    matches!(sock_impl, None | Some("posix" | "uring"))
-}
-
 pub fn register(methods: &mut Methods) {
     methods.add("nvmf_subsystem_add_listener", When::Runtime, |app, params| async move {
         let add: Add = decode_relaxed(params, invalid_parameters)?;
@@ -110,12 +105,14 @@ pub fn register(methods: &mut Methods) {
         if add.secure_channel && subsystem.allow_any_host.get() {
             return Err(RpcError::internal("Cannot establish secure channel, when 'allow_any_host' is set"));
         }
-        if add.secure_channel || !is_plain(add.sock_impl.as_deref()) || target.transport().is_none() {
-            tracing::warn!("listener refused: it needs a TCP transport without TLS");
+        let sock_impl = add.sock_impl.as_deref();
+        if !matches!(sock_impl, None | Some("posix" | "uring" | "ssl")) || target.transport().is_none() {
+            tracing::warn!(sock_impl, "listener refused: it needs a TCP transport, and sock_impl posix, uring or ssl");
             return Err(invalid_parameters());
         }
         let state = add.ana_state.map_or(AnaState::Optimized, AnaState::from);
-        target.add_listener(&subsystem, address(&add.listen_address)?, state).map_err(|e| refused(&e))?;
+        let is_secure = add.secure_channel || sock_impl == Some("ssl");
+        target.add_listener(&subsystem, address(&add.listen_address)?, state, is_secure).map_err(|e| refused(&e))?;
         Ok(json!(true))
     });
     methods.add("nvmf_subsystem_remove_listener", When::Runtime, |app, params| async move {

@@ -50,6 +50,30 @@ fn half_open_connections_make_way_for_a_host() {
 }
 
 #[test]
+fn handshakes_that_are_wrong_or_endless_are_ended_and_those_that_stall_are_counted() {
+    let engine = Engine::with_namespace();
+    let begin = |bytes: &[u8]| {
+        let mut stream = TcpStream::connect(engine.addr).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let _ = stream.write_all(bytes);
+        stream
+    };
+    let held = |count| while engine.on_control(|app| target(app).stats().unassociated) != count {};
+    // A first message that announces 100 000 bytes.
+    let endless = [&[22, 3, 1, 0x40, 0, 1, 1, 0x86, 0xA0][..], &[0; 16 << 10]].concat();
+    let stalled: Vec<_> = (1..20).map(|bytes| begin(&endless[..bytes])).collect();
+    held(stalled.len());
+    for hello in [&endless[..], b"\x16\x03\x01\x00\x05\x01\x00\x00\x01x", b"\x16GET / HTTP/1.1"] {
+        let _ = begin(hello).read_to_end(&mut Vec::new());
+    }
+    // Not by the deadline, which would have ended the older ones first.
+    assert!(engine.on_control(|app| target(app).stats().unassociated) >= stalled.len());
+    assert_eq!(Controller::connect(engine.addr).io_queue(1).io(IoCommand::Flush, 0, &[]).0.status(), Status::SUCCESS);
+    drop(stalled);
+    held(0);
+}
+
+#[test]
 fn a_queue_without_a_proof_executes_nothing_even_beside_one_that_was_let_in() {
     let engine = Engine::with_namespace();
     let controller = Controller::connect(engine.addr);

@@ -9,8 +9,8 @@ use std::task::Poll;
 use addax_hugepages::BufSlice;
 use futures::task::AtomicWaker;
 
-use crate::reactor::net::{Piece, Stream};
-use crate::reactor::{Core, OnReady, WatchId};
+use super::net::{Piece, Stream};
+use super::{Core, OnReady, WatchId};
 
 #[derive(Default)]
 struct Wakers {
@@ -36,6 +36,7 @@ pub struct Watched {
 }
 
 impl Watched {
+    /// Begins to watch on this core.
     pub fn new(core: &Core, fd: RawFd) -> Self {
         let wakers = Rc::<Wakers>::default();
         Self { core: core.clone(), watch: core.watch(fd, wakers.clone()), wakers }
@@ -79,18 +80,36 @@ pub struct Socket {
 }
 
 impl Socket {
+    /// Begins to watch on this core.
     pub fn new(core: &Core, stream: Box<dyn Stream>) -> Self {
         Self { watched: Watched::new(core, stream.raw()), stream: stream.into() }
     }
 
+    /// Ends the watch.
     pub fn into_stream(self) -> Box<dyn Stream> {
         self.stream.into_inner()
     }
 
+    /// Waits for the end of [`super::net::Net::connect`].
+    pub async fn connected(&self) -> io::Result<()> {
+        let mut waited = false;
+        let once = || if std::mem::replace(&mut waited, true) { Ok(()) } else { Err(ErrorKind::WouldBlock.into()) };
+        self.watched.write(once).await?;
+        self.stream.borrow_mut().connect_result()
+    }
+
+    /// Receives at least one byte; how many.
+    pub async fn receive_some(&self, into: &mut [u8]) -> io::Result<usize> {
+        let count = self.watched.read(|| self.stream.borrow_mut().recv(into)).await?;
+        if count == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(count) }
+    }
+
+    /// Fills all of `into`.
     pub async fn receive(&self, into: &mut [u8]) -> io::Result<()> {
         self.receive_by(into.len(), |stream, done| stream.recv(&mut into[done..])).await
     }
 
+    /// Fills all of an I/O buffer.
     pub async fn receive_data(&self, into: &BufSlice) -> io::Result<()> {
         self.receive_by(into.len(), |stream, done| stream.recv_split(&into.slice(done..), &mut [])).await
     }
@@ -110,6 +129,7 @@ impl Socket {
         Ok(())
     }
 
+    /// Sends all of both.
     pub async fn send(&self, mut head: &[u8], mut data: Option<BufSlice>) -> io::Result<()> {
         while !head.is_empty() || data.is_some() {
             let pieces = [Piece::Bytes(head), data.as_ref().map_or(Piece::Bytes(&[]), Piece::Memory)];

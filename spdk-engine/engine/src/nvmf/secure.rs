@@ -1,0 +1,87 @@
+//! TLS at the target. Every port serves both kinds of connections, and tells them by their first byte; what a connection may do is
+//! decided at its Connect.
+//!
+//! *Invariants.* A handshake proves one host to one subsystem, by the key that its entry has at the time of the Connect, and is good for
+//! nothing else. A plain connection is for hosts without such a key, at listeners without `secure_channel`. Queues that are connected
+//! stay when keys change. Handshakes are within the bounds of connections without a controller.
+//!
+//! *When things fail.* A host that is not on a subsystem's list is denied access, so that it learns what a refused Connect would tell it.
+
+use std::io;
+use std::rc::Weak;
+
+use engine_tls::{FIRST_BYTE, Key};
+use nvme_auth::psk::{Psk, names};
+
+use super::address::Address;
+use super::subsystem::Subsystem;
+use super::target::Target;
+use crate::keyring::tls_key;
+use crate::reactor::net::Stream;
+use crate::reactor::socket::Socket;
+use crate::reactor::tls;
+
+/// What a connection has proven.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub enum Channel {
+    #[default]
+    Plain,
+    Secure {
+        host: String,
+        subsystem: u64,
+        psk: Psk,
+    },
+}
+
+/// A connection that is ready for its first PDU.
+pub struct Opened {
+    pub stream: Box<dyn Stream>,
+    pub channel: Channel,
+    /// Of that PDU, if it has been received.
+    pub first_byte: Option<u8>,
+}
+
+/// Waits for the first byte, and shakes hands if that is what it begins. `None` when the peer leaves without a word.
+pub async fn open(socket: Socket, target: &Weak<Target>) -> io::Result<Option<Opened>> {
+    let (mut first, mut channel) = ([0], Channel::Plain);
+    if socket.receive(&mut first).await.is_err() {
+        return Ok(None);
+    }
+    if first[0] != FIRST_BYTE {
+        return Ok(Some(Opened { stream: socket.into_stream(), channel, first_byte: Some(first[0]) }));
+    }
+    let keys = |identities: &[Vec<u8>]| {
+        let (keys, proven) = choose(&*target.upgrade()?, identities)?;
+        channel = proven;
+        Some(keys)
+    };
+    let stream = tls::accept(socket, first.into(), None, keys).await?;
+    Ok(Some(Opened { stream, channel, first_byte: None }))
+}
+
+/// The keys of the first identity that has any, and what they would prove; `None` to deny access.
+fn choose(target: &Target, identities: &[Vec<u8>]) -> Option<(Vec<Key>, Channel)> {
+    let mut is_denied = false;
+    for identity in identities {
+        let Some((host, subnqn)) = names(identity) else { continue };
+        let Some(subsystem) = target.subsystem(subnqn).filter(|subsystem| !subsystem.is_deleting()) else { continue };
+        is_denied |= !subsystem.allows(host);
+        let Some(psk) = subsystem.psk_of(host) else { continue };
+        let keys: Vec<Key> = psk.candidates(identity).into_iter().map(tls_key).collect();
+        if !keys.is_empty() {
+            return Some((keys, Channel::Secure { host: host.to_owned(), subsystem: subsystem.id, psk }));
+        }
+    }
+    (!is_denied).then(Default::default)
+}
+
+impl Channel {
+    /// Whether `host` may connect to `subsystem` over this channel, which came by `listen`.
+    #[must_use]
+    pub fn is_for(&self, host: &str, subsystem: &Subsystem, listen: Address) -> bool {
+        match subsystem.psk_of(host) {
+            Some(psk) => *self == Self::Secure { host: host.to_owned(), subsystem: subsystem.id, psk },
+            None => *self == Self::Plain && !subsystem.listener(listen).is_some_and(|listener| listener.is_secure),
+        }
+    }
+}

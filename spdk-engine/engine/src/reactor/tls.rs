@@ -1,0 +1,206 @@
+//! TLS on the seam for sockets: a handshake makes of one [`Stream`] another, which its users cannot tell from a plain one.
+//!
+//! *Invariants.* Handshakes compute beside the reactors; their deadline is the caller's. A receive says `WouldBlock` only when the
+//! socket has said so and nothing is left in between, so readiness of the socket is readiness of the stream. A send leaves at least
+//! one byte to its caller for as long as a record waits for the socket, so the caller comes back when there is room; it has to offer
+//! what was not taken unchanged. What waits is one batch, and is dropped with the stream.
+//!
+//! *When things fail.* As a plain stream does; a server that denies access is `PermissionDenied`.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::os::fd::RawFd;
+
+use addax_hugepages::Memory;
+use engine_tls::{Certificates, Handshake, Key, Pipes, RECORD_BYTES, Session, Step};
+
+use super::net::{Piece, Stream};
+use super::socket::Socket;
+use super::worker::HANDSHAKES;
+
+/// Bytes of data that one send takes.
+const BATCH_BYTES: usize = 8 * RECORD_BYTES;
+
+/// Shakes hands as a client, on a socket that may still be connecting.
+///
+/// # Errors
+/// Those of the socket and of the handshake.
+pub async fn connect(socket: Socket, key: Key) -> io::Result<Box<dyn Stream>> {
+    socket.connected().await?;
+    shake(socket, compute(move || Handshake::client(key)).await?, None, |_| None).await
+}
+
+/// Shakes hands as a server, of whose client the `first` bytes have been received. `keys` says which keys the client may mean by its
+/// identities, or none if it is not to come in at all.
+///
+/// # Errors
+/// Those of the socket and of the handshake.
+pub async fn accept(
+    socket: Socket,
+    first: Vec<u8>,
+    certificates: Option<Certificates>,
+    keys: impl FnMut(&[Vec<u8>]) -> Option<Vec<Key>>,
+) -> io::Result<Box<dyn Stream>> {
+    shake(socket, compute(move || Handshake::server(&first)).await?, certificates, keys).await
+}
+
+async fn shake(
+    socket: Socket,
+    mut step: Step,
+    mut certificates: Option<Certificates>,
+    mut keys: impl FnMut(&[Vec<u8>]) -> Option<Vec<Key>>,
+) -> io::Result<Box<dyn Stream>> {
+    let send =
+        async |pipes: &mut Pipes| socket.send(pipes.output(), None).await.map(|()| pipes.sent(pipes.output().len()));
+    let session = loop {
+        step = match step {
+            Step::Wait(mut handshake) => {
+                send(handshake.pipes()).await?;
+                let count = socket.receive_some(handshake.pipes().room()?).await?;
+                handshake.pipes().received(count);
+                compute(move || handshake.advance()).await?
+            }
+            Step::Asks(question) => match (keys(question.identities()), certificates.take()) {
+                (Some(keys), certificates) => compute(move || question.answer(keys, certificates.as_ref())).await?,
+                (None, _) => question.deny(),
+            },
+            Step::Done(mut session) => break send(session.pipes()).await.map(|()| session)?,
+            Step::Failed(error, alert) => {
+                // A courtesy: the socket is closed anyway.
+                let _ = socket.send(&alert, None).await;
+                return Err(error.into());
+            }
+        };
+    };
+    Ok(Box::new(Secured { inner: socket.into_stream(), session, record: vec![0; RECORD_BYTES], owes: false }))
+}
+
+async fn compute(step: impl FnOnce() -> Step + Send + 'static) -> io::Result<Step> {
+    HANDSHAKES.run(step).await.ok_or_else(|| io::Error::other("too many handshakes at once"))
+}
+
+struct Secured {
+    inner: Box<dyn Stream>,
+    session: Session,
+    /// The data of one record, on its way from or to I/O buffers.
+    record: Vec<u8>,
+    /// The last byte that was sealed has not been reported as sent.
+    owes: bool,
+}
+
+impl std::fmt::Debug for Secured {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Secured").field(&self.inner).finish()
+    }
+}
+
+impl Secured {
+    /// Receives until `open` finds data.
+    fn receive(&mut self, mut open: impl FnMut(&mut Session, &mut [u8]) -> usize) -> io::Result<usize> {
+        loop {
+            match (open(&mut self.session, &mut self.record), self.session.end()) {
+                (0, None) => {}
+                (0, Some(end)) => return Ok(end.map(|()| 0)?),
+                (count, _) => return Ok(count),
+            }
+            match self.inner.recv(self.session.pipes().room()?)? {
+                0 => return Ok(0),
+                count => self.session.pipes().received(count),
+            }
+        }
+    }
+
+    /// Makes full records of one batch; how many bytes that is.
+    fn seal(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize> {
+        let (mut sealed, mut filled) = (0, 0);
+        for piece in pieces {
+            let mut at = 0;
+            while at < piece.len() && sealed < BATCH_BYTES {
+                let count = (piece.len() - at).min(RECORD_BYTES - filled);
+                let place = &mut self.record[filled..filled + count];
+                match piece {
+                    Piece::Bytes(bytes) => place.copy_from_slice(&bytes[at..at + count]),
+                    Piece::Memory(memory) => memory.copy_to(at, place),
+                }
+                (at, filled) = (at + count, filled + count);
+                if filled == RECORD_BYTES {
+                    self.session.seal(&self.record)?;
+                    (sealed, filled) = (sealed + filled, 0);
+                }
+            }
+        }
+        self.session.seal(&self.record[..filled])?;
+        Ok(sealed + filled)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let pipes = self.session.pipes();
+        while !pipes.output().is_empty() {
+            let count = self.inner.send(&[Piece::Bytes(pipes.output())])?;
+            pipes.sent(count);
+        }
+        Ok(())
+    }
+}
+
+impl Stream for Secured {
+    fn recv(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.receive(|session, _| session.open(into))
+    }
+
+    fn recv_split(&mut self, into: &Memory, then: &mut [u8]) -> io::Result<usize> {
+        self.receive(|session, record| {
+            let mut at = 0;
+            while at < into.len() {
+                let count = session.open(&mut record[..RECORD_BYTES.min(into.len() - at)]);
+                if count == 0 {
+                    return at;
+                }
+                into.copy_from(&record[..count], at);
+                at += count;
+            }
+            at + session.open(then)
+        })
+    }
+
+    fn send(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize> {
+        self.flush()?;
+        if std::mem::take(&mut self.owes) {
+            return Ok(1);
+        }
+        let count = self.seal(pieces)?;
+        match self.flush() {
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                self.owes = true;
+                if count > 1 { Ok(count - 1) } else { Err(error) }
+            }
+            flushed => flushed.map(|()| count),
+        }
+    }
+
+    fn connect_result(&mut self) -> io::Result<()> {
+        self.inner.connect_result()
+    }
+
+    fn raw(&self) -> RawFd {
+        self.inner.raw()
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.inner.local_addr()
+    }
+
+    fn peer_addr(&self) -> io::Result<SocketAddr> {
+        self.inner.peer_addr()
+    }
+}
+
+impl Drop for Secured {
+    fn drop(&mut self) {
+        if !self.owes {
+            self.session.close();
+            // A courtesy, as far as the socket takes it at once.
+            let _ = self.flush();
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Handshakes. A server hears its client's first message without any key, to learn the identities in it. Then it hears the same
+//! message again with each key that it is given for them, until one fits: the message is signed by the client's key, and a
+//! wrong one fails before any key exchange.
+
+use std::sync::LazyLock;
+
+use openssl::error::ErrorStack;
+use openssl::pkey::PKey;
+use openssl::ssl::{
+    ErrorCode, Ssl, SslContext, SslContextBuilder, SslMethod, SslOptions, SslSessionCacheMode, SslStream,
+    SslVerifyMode, SslVersion,
+};
+use openssl::x509::X509;
+
+use crate::{Error, Key, Pipes, Session, psk};
+
+/// Bytes of a client's first message, and of one receive during a handshake.
+const HELLO_BYTES_MAX: usize = 8 << 10;
+/// Numbers of alerts.
+pub(crate) const ACCESS_DENIED: u8 = 49;
+const HANDSHAKE_FAILURE: u8 = 40;
+
+static BY_KEYS: LazyLock<Result<SslContext, ErrorStack>> = LazyLock::new(|| {
+    let mut context = context(SslVersion::TLS1_3)?;
+    psk::enable(&mut context);
+    Ok(context.build())
+});
+
+fn context(oldest: SslVersion) -> Result<SslContextBuilder, ErrorStack> {
+    let mut context = SslContext::builder(SslMethod::tls())?;
+    context.set_min_proto_version(Some(oldest))?;
+    // NVMe/TCP demands the last one. Larger groups would let a client choose what it costs.
+    context.set_groups_list("X25519:P-256:P-384:ffdhe3072")?;
+    // Linux ends an NVMe connection at any record that is no data.
+    context.set_num_tickets(0)?;
+    context.set_options(SslOptions::NO_TICKET | SslOptions::NO_RENEGOTIATION | SslOptions::NO_COMPRESSION);
+    context.set_session_cache_mode(SslSessionCacheMode::OFF);
+    Ok(context)
+}
+
+/// What a server shows, and whom it trusts.
+#[derive(Debug, Clone)]
+pub struct Certificates(SslContext);
+
+impl Certificates {
+    /// From PEM: the server's certificate with its chain, and its key, which is not encrypted. With `authorities`, clients have to show
+    /// a certificate that one of them has issued.
+    ///
+    /// # Errors
+    /// Which of the three is wrong, and how.
+    pub fn new(chain: &[u8], key: &[u8], authorities: Option<&[u8]>) -> Result<Self, Error> {
+        let of =
+            |what: &'static str| move |stack: ErrorStack| Error::Protocol(format!("{what}: {}", Error::from(stack)));
+        let read = |what: &'static str, pem| match X509::stack_from_pem(pem).map_err(of(what))? {
+            none if none.is_empty() => Err(Error::Protocol(format!("{what}: there is no certificate in PEM"))),
+            all => Ok(all),
+        };
+        let mut context = context(SslVersion::TLS1_2)?;
+        context.set_cipher_list("ECDHE+AESGCM:ECDHE+CHACHA20")?;
+        let mut chain = read("certificate", chain)?;
+        context.set_certificate(&chain.remove(0)).map_err(of("certificate"))?;
+        chain.into_iter().try_for_each(|link| context.add_extra_chain_cert(link)).map_err(of("certificate"))?;
+        // Without a pass phrase OpenSSL would ask the terminal for one.
+        let key = PKey::private_key_from_pem_passphrase(key, b"").map_err(of("key"))?;
+        context.set_private_key(&key).and_then(|()| context.check_private_key()).map_err(of("key"))?;
+        if let Some(authorities) = authorities {
+            for authority in read("authorities", authorities)? {
+                context.add_client_ca(&authority)?;
+                context.cert_store_mut().add_cert(authority)?;
+            }
+            // Without one, a client that tries to resume would fail instead of beginning anew.
+            context.set_session_id_context(b"addax")?;
+            context.set_verify(SslVerifyMode::PEER | SslVerifyMode::FAIL_IF_NO_PEER_CERT);
+        }
+        Ok(Self(context.build()))
+    }
+}
+
+/// How far a handshake has come.
+#[derive(Debug)]
+pub enum Step {
+    /// Its output is to be sent, and more to be received.
+    Wait(Handshake),
+    /// The server has to say what it has for this client.
+    Asks(Question),
+    /// There may be output left to send.
+    Done(Session),
+    /// With the bytes that tell the peer.
+    Failed(Error, Vec<u8>),
+}
+
+impl Step {
+    fn refuse(error: Error, alert: u8) -> Self {
+        // A record of alerts, of two bytes, the first of which says "fatal".
+        Self::Failed(error, vec![21, 3, 3, 0, 2, 2, alert])
+    }
+
+    fn first(made: Result<Handshake, Error>) -> Self {
+        made.map_or_else(|error| Self::Failed(error, Vec::new()), Handshake::advance)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum By {
+    /// A server that does not know yet.
+    Nothing,
+    Key,
+    Certificate,
+}
+
+/// A handshake that waits for its peer.
+#[derive(Debug)]
+pub struct Handshake {
+    ssl: SslStream<Pipes>,
+    by: By,
+}
+
+impl Handshake {
+    /// Begins as a client.
+    #[must_use]
+    pub fn client(key: Key) -> Step {
+        Step::first(keyed(Some(key)).and_then(|mut ssl| {
+            // Nobody is trusted, so a server that shows a certificate in place of the key fails.
+            ssl.set_verify(SslVerifyMode::PEER);
+            ssl.set_connect_state();
+            Self::new(ssl, By::Key, Pipes::default())
+        }))
+    }
+
+    /// Begins as a server, of whose client the `first` bytes have been received already.
+    #[must_use]
+    pub fn server(first: &[u8]) -> Step {
+        Step::first(keyed(None).and_then(|ssl| {
+            let mut handshake = Self::accept(ssl, By::Nothing, Pipes::default())?;
+            let pipes = handshake.pipes();
+            pipes.keeps = true;
+            pipes.room()?.get_mut(..first.len()).ok_or(Error::TooLong)?.copy_from_slice(first);
+            pipes.received(first.len());
+            Ok(handshake)
+        }))
+    }
+
+    fn accept(mut ssl: Ssl, by: By, pipes: Pipes) -> Result<Self, Error> {
+        ssl.set_accept_state();
+        Self::new(ssl, by, pipes)
+    }
+
+    fn new(ssl: Ssl, by: By, mut pipes: Pipes) -> Result<Self, Error> {
+        pipes.grow(HELLO_BYTES_MAX);
+        Ok(Self { ssl: SslStream::new(ssl, pipes)?, by })
+    }
+
+    /// The wire's side.
+    pub fn pipes(&mut self) -> &mut Pipes {
+        self.ssl.get_mut()
+    }
+
+    /// Works on what was received.
+    #[must_use]
+    pub fn advance(mut self) -> Step {
+        let outcome = self.ssl.do_handshake();
+        let waits = outcome.as_ref().is_err_and(|error| error.code() == ErrorCode::WANT_READ);
+        let has_output = !self.pipes().output().is_empty();
+        match (self.by, outcome) {
+            // Without a key it can only fail, but by then it has seen the identities.
+            (By::Nothing, outcome) if !waits || has_output => Step::Asks(Question {
+                identities: psk::named(self.ssl.ssl()).to_vec(),
+                hello: self.pipes().replay(),
+                why: outcome.err().map_or(Error::KeyUnused, Error::from),
+            }),
+            _ if waits => Step::Wait(self),
+            (By::Key, Ok(())) if !self.ssl.ssl().session_reused() => Step::Failed(Error::KeyUnused, Vec::new()),
+            (_, Ok(())) => Step::Done(Session::new(self.ssl)),
+            (_, Err(error)) => Step::Failed(error.into(), self.pipes().output().to_vec()),
+        }
+    }
+}
+
+fn keyed(key: Option<Key>) -> Result<Ssl, Error> {
+    let mut ssl = Ssl::new(BY_KEYS.as_ref()?)?;
+    psk::give(&mut ssl, key)?;
+    Ok(ssl)
+}
+
+/// A client's first message.
+#[derive(Debug)]
+pub struct Question {
+    identities: Vec<Vec<u8>>,
+    hello: Pipes,
+    /// What is wrong with a message that names nothing.
+    why: Error,
+}
+
+impl Question {
+    /// The names of the keys that it offers: a few, and short ones.
+    #[must_use]
+    pub fn identities(&self) -> &[Vec<u8>] {
+        &self.identities
+    }
+
+    /// Goes on with the first of `keys` that the client has; with the certificates only if there are no keys.
+    #[must_use]
+    pub fn answer(self, keys: Vec<Key>, certificates: Option<&Certificates>) -> Step {
+        let hear = |ssl: Result<Ssl, Error>, by| {
+            Step::first(ssl.and_then(|ssl| Handshake::accept(ssl, by, self.hello.replay())))
+        };
+        let mut failed = None;
+        for key in keys {
+            match hear(keyed(Some(key)), By::Key) {
+                step @ Step::Failed(..) => failed = Some(step),
+                step => return step,
+            }
+        }
+        match (failed, certificates) {
+            (Some(failed), _) => failed,
+            (None, Some(Certificates(context))) => hear(Ssl::new(context).map_err(Error::from), By::Certificate),
+            (None, None) => Step::refuse(self.unknown(), HANDSHAKE_FAILURE),
+        }
+    }
+
+    /// Tells the client that no key would help: it fails with [`Error::Denied`].
+    #[must_use]
+    pub fn deny(self) -> Step {
+        Step::refuse(self.unknown(), ACCESS_DENIED)
+    }
+
+    fn unknown(self) -> Error {
+        let names: Vec<_> = self.identities.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
+        if names.is_empty() { self.why } else { Error::Unknown(names) }
+    }
+}

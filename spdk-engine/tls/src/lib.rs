@@ -1,0 +1,107 @@
+//! TLS of the data plane, both ends: OpenSSL between buffers ([`Pipes`]), without sockets, clocks or threads.
+//!
+//! ```text
+//! Handshake::client ─▶ Wait ⇄ advance ─────────────────────────────────────────▶ Done(Session)
+//! Handshake::server ─▶ Wait ⇄ advance ─▶ Asks ─▶ answer ─▶ Wait ⇄ advance ─▶ Done(Session)
+//! ```
+//!
+//! A pre-shared [`Key`] is used with TLS 1.3 and an ephemeral key exchange; [`Certificates`], which only servers have, also with
+//! TLS 1.2. There are no tickets, no resumption and no early data.
+//!
+//! *Invariants.* A [`Session`] that was to be made by a key exists only if the peer has that key. A peer gets [`QUIET_BYTES_MAX`] for
+//! its handshake, and as many between any two bytes of data. No input panics.
+//!
+//! *Cost.* A step of a handshake takes up to milliseconds: not for a reactor. A session allocates nothing for its data.
+//!
+//! *When things fail.* The first [`Error`] ends a handshake or a session for good.
+#![warn(missing_docs)]
+
+mod handshake;
+mod pipes;
+mod psk;
+mod session;
+
+use openssl::error::ErrorStack;
+use zeroize::Zeroizing;
+
+pub use handshake::{Certificates, Handshake, Question, Step};
+pub use pipes::{Pipes, QUIET_BYTES_MAX};
+pub use session::{RECORD_BYTES, Session};
+
+/// The first byte that a client sends.
+pub const FIRST_BYTE: u8 = 22;
+
+/// The cipher suite that a key is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Suite {
+    Aes128GcmSha256 = 0x1301,
+    Aes256GcmSha384 = 0x1302,
+}
+
+/// A pre-shared key.
+#[derive(Clone)]
+pub struct Key {
+    /// Its name, which is sent in the clear.
+    pub identity: Vec<u8>,
+    /// The only one that it is used with.
+    pub suite: Suite,
+    /// At most 256 bytes.
+    pub secret: Zeroizing<Vec<u8>>,
+}
+
+impl std::fmt::Debug for Key {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Key({})", self.identity.escape_ascii())
+    }
+}
+
+/// Why a handshake or a session has ended.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The server says, without a proof, that this client may not come in with any key.
+    #[error("access is denied")]
+    Denied,
+    /// The server has nothing to answer with.
+    #[error("there is no key for the identities {0:?}")]
+    Unknown(Vec<String>),
+    /// The peer went on without the key.
+    #[error("the peer does not use the key")]
+    KeyUnused,
+    /// See [`QUIET_BYTES_MAX`].
+    #[error("more than {QUIET_BYTES_MAX} bytes without any data")]
+    TooLong,
+    /// In OpenSSL's words.
+    #[error("{0}")]
+    Protocol(String),
+}
+
+impl From<&ErrorStack> for Error {
+    fn from(stack: &ErrorStack) -> Self {
+        /// The reason of an alert that was received is 1000 and its number.
+        const DENIED: i32 = 1000 + handshake::ACCESS_DENIED as i32;
+        if stack.errors().iter().any(|error| error.reason_code() == DENIED) {
+            return Self::Denied;
+        }
+        Self::Protocol(stack.errors().iter().find_map(|error| error.reason()).unwrap_or("no reason is given").into())
+    }
+}
+
+impl From<ErrorStack> for Error {
+    fn from(stack: ErrorStack) -> Self {
+        Self::from(&stack)
+    }
+}
+
+impl From<openssl::ssl::Error> for Error {
+    fn from(error: openssl::ssl::Error) -> Self {
+        error.ssl_error().map_or_else(|| Self::Protocol(error.to_string()), Self::from)
+    }
+}
+
+impl From<Error> for std::io::Error {
+    fn from(error: Error) -> Self {
+        let denied = error == Error::Denied;
+        Self::new(if denied { std::io::ErrorKind::PermissionDenied } else { std::io::ErrorKind::InvalidData }, error)
+    }
+}
