@@ -75,6 +75,9 @@ impl Bdev for Delay {
     fn holds_guest_data(&self) -> bool {
         self.base.bdev.holds_guest_data()
     }
+    fn has_other_paths(&self) -> bool {
+        self.base.bdev.has_other_paths()
+    }
     fn driver_specific(&self) -> Value {
         json!({ "delay": self.params() })
     }

@@ -135,6 +135,9 @@ impl Bdev for ErrorBdev {
     fn holds_guest_data(&self) -> bool {
         self.base.bdev.holds_guest_data()
     }
+    fn has_other_paths(&self) -> bool {
+        self.base.bdev.has_other_paths()
+    }
     fn driver_specific(&self) -> Value {
         json!({ "error_disk": { "base_bdev": self.base.bdev.info().name } })
     }

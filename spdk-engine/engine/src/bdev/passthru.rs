@@ -93,6 +93,9 @@ impl Bdev for Passthru {
     fn holds_guest_data(&self) -> bool {
         self.base.bdev.holds_guest_data()
     }
+    fn has_other_paths(&self) -> bool {
+        self.base.bdev.has_other_paths()
+    }
     fn driver_specific(&self) -> Value {
         json!({ "passthru": { "name": self.name, "base_bdev_name": self.base.bdev.info().name } })
     }

@@ -175,6 +175,9 @@ impl Bdev for Crypto {
     fn holds_guest_data(&self) -> bool {
         self.base.bdev.holds_guest_data()
     }
+    fn has_other_paths(&self) -> bool {
+        self.base.bdev.has_other_paths()
+    }
     fn driver_specific(&self) -> Value {
         json!({ "crypto": { "base_bdev_name": self.base.bdev.info().name, "name": self.name, "key_name": self.key.name } })
     }
