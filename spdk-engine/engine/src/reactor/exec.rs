@@ -5,6 +5,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::Future;
+use std::mem::ManuallyDrop;
 use std::rc::Rc;
 use std::thread::ThreadId;
 
@@ -34,7 +35,9 @@ impl LocalTasks {
             if std::thread::current().id() == thread {
                 READY.with(|q| q.borrow_mut().push_back(runnable));
             } else {
-                mail.post(move |_| READY.with(|q| q.borrow_mut().push_back(runnable)));
+                // If its core has stopped the task is leaked: to drop it on this thread would abort the process.
+                let runnable = ManuallyDrop::new(runnable);
+                mail.post(move |_| READY.with(|q| q.borrow_mut().push_back(ManuallyDrop::into_inner(runnable))));
             }
         };
         let (runnable, task) = async_task::spawn_local(future, schedule);
