@@ -199,6 +199,12 @@ impl BufPool {
         self.inner.class_for(len).map_or(0, free)
     }
 
+    /// Buffers for `len` bytes that the pool has, taken or not.
+    #[must_use]
+    pub fn count(&self, len: usize) -> u32 {
+        self.inner.class_for(len).map_or(0, |class| class.count)
+    }
+
     /// The longest length that can be taken, in bytes.
     #[must_use]
     pub fn max_len(&self) -> usize {

@@ -1,11 +1,11 @@
 //! `delay`: a device that answers late, for tests of everything above it.
 //!
 //! *Invariants.* Completions are delayed, not submissions. One in a hundred I/Os of a direction gets the p99 delay, by a
-//! counter and not by chance, so that a run repeats.
+//! counter and not by chance, so that a run repeats. An I/O can be aborted while its completion is delayed: a write has landed by then.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::registry::Entry;
-use super::{Bdev, BdevError, BdevInfo, Chan, Channel, Io, IoOp, IoSink, IoStatus};
+use super::{Bdev, BdevError, BdevInfo, Chan, Channel, CommandId, Io, IoOp, IoSink, IoStatus, Withdrawal};
 use crate::reactor::Core;
 
 /// Delays in microseconds; changed by RPC while I/O runs.
@@ -67,7 +67,12 @@ impl Bdev for Delay {
     }
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
         let latencies = Arc::clone(&self.latencies);
-        Ok(Rc::new(DelayChannel { base: self.base.open(core)?, latencies, count: Cell::new(0) }))
+        Ok(Rc::new(DelayChannel {
+            base: self.base.open(core)?,
+            latencies,
+            count: Cell::new(0),
+            delayed: Rc::default(),
+        }))
     }
     fn unmap_reads_zeroes(&self) -> bool {
         self.base.bdev.unmap_reads_zeroes()
@@ -93,6 +98,7 @@ struct DelayChannel {
     base: Chan,
     latencies: Arc<Latencies>,
     count: Cell<u64>,
+    delayed: Rc<Delayed>,
 }
 
 impl Channel for DelayChannel {
@@ -107,24 +113,42 @@ impl Channel for DelayChannel {
         };
         let delay_ns = us.load(Ordering::Relaxed) * 1000;
         let (op, lba, blocks, bufs) = (io.op, io.lba, io.blocks, io.bufs.clone());
-        let sink = Rc::new(Late { io: RefCell::new(Some(io)), delay_ns });
+        let sink = Rc::new(Late { io: RefCell::new(Some(io)), delay_ns, delayed: Rc::clone(&self.delayed) });
         self.base.submit(core, Io::new(op, lba, blocks, bufs, sink, 0));
     }
 
     fn close(&self, core: &Core) {
         self.base.close(core);
     }
+
+    fn withdraw(&self, core: &Core, which: Withdrawal) -> bool {
+        let mut any = self.base.withdraw(core, which);
+        for late in self.delayed.borrow().iter().filter(|_| which.slot.is_some()).filter_map(|(_, late)| late.upgrade())
+        {
+            if let Some(io) = late.io.borrow_mut().take_if(|io| which.means(io)) {
+                core.complete(io, which.status);
+                any = true;
+            }
+        }
+        any
+    }
 }
+
+/// What the base has completed.
+type Delayed = RefCell<slab::Slab<Weak<Late>>>;
 
 struct Late {
     io: RefCell<Option<Io>>,
     delay_ns: u64,
+    delayed: Rc<Delayed>,
 }
 
 impl IoSink for Late {
     fn io_done(self: Rc<Self>, core: &Core, _tag: u64, status: IoStatus) {
         let delay_ns = self.delay_ns;
+        let key = self.delayed.borrow_mut().insert(Rc::downgrade(&self));
         let end = move |core: &Core| {
+            self.delayed.borrow_mut().try_remove(key);
             if let Some(io) = self.io.borrow_mut().take() {
                 core.complete(io, status);
             }
@@ -133,5 +157,9 @@ impl IoSink for Late {
             return end(core);
         }
         core.after(delay_ns, Rc::new(end));
+    }
+
+    fn command(&self, _tag: u64) -> Option<CommandId> {
+        self.io.borrow().as_ref()?.command()
     }
 }

@@ -88,6 +88,30 @@ pub trait IoSink {
     fn lend(&self, _tag: u64, _data: &addax_hugepages::BufSlice) -> bool {
         false
     }
+    /// The command that an I/O serves, if its submitter may want it back ([`Chan::withdraw`]).
+    fn command(&self, _tag: u64) -> Option<CommandId> {
+        None
+    }
+}
+
+/// Names a command of a frontend: its queue, and its place there.
+pub type CommandId = (u64, u16);
+
+/// Which I/O is wanted back, and how it is to end.
+#[derive(Debug, Clone, Copy)]
+pub struct Withdrawal {
+    pub queue: u64,
+    /// One command, to be stopped wherever that is possible; or none, for all I/O of the queue that has not begun.
+    pub slot: Option<u16>,
+    pub status: IoStatus,
+}
+
+impl Withdrawal {
+    /// Whether this I/O is meant.
+    #[must_use]
+    pub fn means(&self, io: &Io) -> bool {
+        io.command().is_some_and(|(queue, slot)| queue == self.queue && self.slot.is_none_or(|meant| meant == slot))
+    }
 }
 
 /// One I/O on its way through a device.
@@ -131,6 +155,12 @@ impl Io {
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bufs.iter().map(|b| b.len()).sum()
+    }
+
+    /// See [`IoSink::command`].
+    #[must_use]
+    pub fn command(&self) -> Option<CommandId> {
+        self.sink.command(self.tag)
     }
 
     /// Puts `sink` and `tag` in the place of whom to tell, and gives back who that was: for a device that passes the
@@ -305,6 +335,10 @@ pub trait Channel {
     fn submit(&self, core: &Core, io: Io);
     /// The owner lets the channel go. I/O already taken is still completed.
     fn close(&self, _core: &Core) {}
+    /// Ends such I/O now as can have no effect from now on; whether there was any.
+    fn withdraw(&self, _core: &Core, _which: Withdrawal) -> bool {
+        false
+    }
     /// Copies blocks within the medium at once, where that is no more than moving memory; none where it is more.
     fn copy_now(&self, _from: u64, _to: u64, _blocks: u64) -> Option<IoStatus> {
         None
@@ -488,6 +522,11 @@ impl Chan {
             done: std::cell::Cell::new(0),
         });
         run.step(core);
+    }
+
+    /// Ends I/O that limits hold back, and what the device can ([`Channel::withdraw`]); whether there was any.
+    pub fn withdraw(&self, core: &Core, which: Withdrawal) -> bool {
+        self.withdraw_waiting(core, which) | self.channel.withdraw(core, which)
     }
 
     /// Copies blocks within the medium, see [`Channel::copy_now`].

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::over::{self, Over};
 use super::registry::Entry;
-use super::{Bdev, BdevError, BdevInfo, Chan, Channel, Io, IoSink, IoStatus};
+use super::{Bdev, BdevError, BdevInfo, Chan, Channel, CommandId, Io, IoSink, IoStatus, Withdrawal};
 use crate::app::App;
 use crate::reactor::Core;
 use crate::rpc::params::{decode, decode_failed};
@@ -125,6 +125,10 @@ impl Channel for PassthruChannel {
     fn close(&self, core: &Core) {
         self.0.base.close(core);
     }
+
+    fn withdraw(&self, core: &Core, which: Withdrawal) -> bool {
+        self.0.base.withdraw(core, which)
+    }
 }
 
 impl IoSink for Inner {
@@ -133,5 +137,9 @@ impl IoSink for Inner {
         if let Some(io) = io {
             core.complete(io, status);
         }
+    }
+
+    fn command(&self, tag: u64) -> Option<CommandId> {
+        self.running.borrow().get(tag as usize)?.command()
     }
 }

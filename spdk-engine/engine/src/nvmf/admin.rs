@@ -15,6 +15,7 @@ use super::controller::Controller;
 use super::session::Completion;
 use super::{features, identify, logs, poll_group};
 use crate::reactor::Core;
+use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// What a command comes to.
 #[derive(Debug)]
@@ -41,9 +42,13 @@ pub fn execute(controller: &Rc<Controller>, core: &Core, slot: u16) {
     };
     if controller.gate.stops(&sqe) {
         let (proven, there) = (Rc::clone(controller), core.clone());
-        let ready =
-            async move { settle_older(&there, &proven.subsystem, proven.host(), proven.hostid()).await.is_ok() };
+        let ready = async move {
+            settle_older(&there, &proven.subsystem, proven.host(), proven.hostid()).await.is_ok() && proven.take_seat()
+        };
         return controller.gate.answer(core, slot, ready);
+    }
+    if controller.is_discovery() {
+        controller.target.pace_discovery(controller.conn());
     }
     let to_host = sqe.direction() == Direction::ControllerToHost;
     if to_host && let Some(data) = &data {
@@ -60,7 +65,10 @@ pub fn execute(controller: &Rc<Controller>, core: &Core, slot: u16) {
             }
             completion
         }
-        Err(status) => status.into(),
+        Err(status) => {
+            controller.errors.note(0, &sqe, status);
+            status.into()
+        }
     };
     controller.conn().complete(core, slot, completion);
 }
@@ -133,7 +141,9 @@ fn abort(controller: &Rc<Controller>, core: &Core, slot: u16, sqid: u16, cid: u1
     let Some((_, queue)) = queue else { return Ok(Answer::Done(Completion::dw0(NOT_ABORTED))) };
     let (controller, core) = (Rc::clone(controller), core.clone());
     core.clone().spawn(async move {
-        let aborted = core.call(queue.core, move |core| poll_group::abort(core, queue.key, cid)).await;
+        let limit = Nanos::from(controller.options.abort_timeout_sec.max(1)) * NANOS_PER_S;
+        let abort = move |core: &Core| poll_group::abort(core.clone(), queue.key, cid, limit);
+        let aborted = core.call_async(queue.core, abort).await;
         let dw0 = if aborted == Some(true) { 0 } else { NOT_ABORTED };
         controller.conn().complete(&core, slot, Completion::dw0(dw0));
     });

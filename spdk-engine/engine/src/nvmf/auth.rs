@@ -103,7 +103,9 @@ impl Gate {
                     gate.state.set(State::Open);
                     gate.conn.session().set_stranger(false);
                 }
-                Ok((Some(Ok(())), _)) => gate.fail(&core, &"older connections of the host still execute commands"),
+                Ok((Some(Ok(())), _)) => {
+                    gate.fail(&core, &"older connections of the host still execute commands, or it has too many")
+                }
                 Ok((Some(Err(why)), _)) => gate.fail(&core, &why),
                 Err(status) => gate.fail(&core, &status),
             }

@@ -8,15 +8,17 @@
 //! [`Conn::detach`] the owner hears no more.
 //!
 //! *When things fail.* Any socket error loses the connection. A terminated session (see [`Fault`]) waits
-//! [`TERMINATED_NS`] for the peer to close.
+//! [`TERMINATED_NS`] for the peer to close. A host that does not send the data it was asked for, or does not take its answers, loses the
+//! connection after [`STALL_S`]; after [`STALL_PRESSED_S`] if others may need its buffers.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
+use super::log_limit::LogLimit;
 use super::session::{Completion, Fault, Reason, Session, Target};
-use crate::reactor::driver::{NANOS_PER_MS, Nanos};
+use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::{Core, OnReady, Polled, WatchId};
 
@@ -26,6 +28,9 @@ const PUMP_COMMANDS: u32 = 128;
 const PUMP_BYTES: u32 = 1 << 20;
 /// How long the peer may take to close after a termination request.
 pub const TERMINATED_NS: Nanos = 30_000 * NANOS_PER_MS;
+/// Seconds for which a host may keep buffers waiting.
+pub const STALL_S: u8 = 60;
+pub const STALL_PRESSED_S: u8 = 5;
 /// How long commands wait before they ask the pool for buffers again.
 const BUFFER_RETRY_NS: Nanos = NANOS_PER_MS / 10;
 
@@ -47,6 +52,9 @@ pub struct Conn {
     flush_queued: Cell<bool>,
     terminating: Cell<bool>,
     retry_armed: Cell<bool>,
+    stall_armed: Cell<bool>,
+    /// Seconds for which the socket has been full.
+    full_s: Cell<u8>,
     /// This end and the other.
     pub local: Option<SocketAddr>,
     pub peer: Option<SocketAddr>,
@@ -65,7 +73,7 @@ enum Step {
     Execute(u16),
     /// Nothing is left to parse.
     Dry,
-    Lost,
+    Lost(Reason),
 }
 
 impl Conn {
@@ -81,6 +89,8 @@ impl Conn {
             flush_queued: Cell::new(false),
             terminating: Cell::new(false),
             retry_armed: Cell::new(false),
+            stall_armed: Cell::new(false),
+            full_s: Cell::new(0),
             local,
             peer,
         })
@@ -108,6 +118,22 @@ impl Conn {
         let Target::Scratch([place, ..]) = session.target() else { unreachable!("a new session has room") };
         *place = byte;
         session.received(1);
+    }
+
+    /// Receives nothing for a while.
+    pub fn pause(self: &Rc<Self>, core: &Core, delay: Nanos) {
+        if self.watch.get().is_none() {
+            return;
+        }
+        self.unwatch(core);
+        let conn = Rc::downgrade(self);
+        let resume = move |core: &Core| {
+            if let Some((conn, owner)) = conn.upgrade().and_then(|conn| conn.owner().map(|owner| (conn, owner))) {
+                conn.start(core, owner);
+                conn.writable(core);
+            }
+        };
+        core.after(delay, Rc::new(resume));
     }
 
     /// Hands the connection to another owner.
@@ -219,7 +245,10 @@ impl Conn {
                         return Polled::Worked;
                     }
                 },
-                Step::Lost => {
+                Step::Lost(reason) => {
+                    if reason != Reason::Stopped {
+                        self.complain(core, &reason, "connection closed");
+                    }
                     self.lost(core);
                     return Polled::Worked;
                 }
@@ -230,17 +259,20 @@ impl Conn {
     }
 
     fn after_pump(self: &Rc<Self>, core: &Core) {
-        let (fault, starved, output) = {
+        let (fault, starved, owed, output) = {
             let mut session = self.session.borrow_mut();
-            (session.fault(), session.is_starved(), !session.output().is_empty())
+            (session.fault(), session.is_starved(), session.is_owed(), !session.output().is_empty())
         };
         if output {
             self.queue_flush(core);
         }
+        if owed {
+            self.look_for_stall(core);
+        }
         if let Some(Fault::Terminated(error)) = fault
             && !self.terminating.replace(true)
         {
-            tracing::warn!(peer = ?self.peer, %error, "connection terminated");
+            self.complain(core, &error, "connection terminated");
             let conn = Rc::downgrade(self);
             core.after(
                 TERMINATED_NS,
@@ -260,6 +292,37 @@ impl Conn {
         }
     }
 
+    #[cold]
+    fn complain(&self, core: &Core, why: &dyn std::fmt::Display, what: &str) {
+        if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
+            tracing::warn!(peer = ?self.peer, %why, left_out, "{what}");
+        }
+    }
+
+    /// Looks once a second, for as long as the host keeps something waiting.
+    #[inline(never)]
+    fn look_for_stall(self: &Rc<Self>, core: &Core) {
+        if !self.stall_armed.replace(true) {
+            let conn = Rc::downgrade(self);
+            core.after(NANOS_PER_S, Rc::new(move |core| conn.upgrade().into_iter().for_each(|c| c.looked(core))));
+        }
+    }
+
+    fn looked(self: &Rc<Self>, core: &Core) {
+        self.stall_armed.set(false);
+        self.full_s.set(self.full_s.get().saturating_add(self.writing.get().into()));
+        let waited_s = self.session().age().max(self.full_s.get());
+        let most = if self.session().is_pressed() { STALL_PRESSED_S } else { STALL_S };
+        if waited_s == 0 || self.owner().is_none() {
+            return;
+        }
+        if waited_s <= most {
+            return self.look_for_stall(core);
+        }
+        self.complain(core, &"the host keeps buffers waiting", "connection closed");
+        self.lost(core);
+    }
+
     fn retry_buffers(self: &Rc<Self>, core: &Core) {
         self.retry_armed.set(false);
         self.session.borrow_mut().retry_buffers();
@@ -277,12 +340,7 @@ impl Conn {
             return Step::Execute(slot);
         }
         match session.fault() {
-            Some(Fault::Broken(reason)) => {
-                if reason != Reason::Stopped {
-                    tracing::warn!(peer = ?self.peer, %reason, "connection closed");
-                }
-                Step::Lost
-            }
+            Some(Fault::Broken(reason)) => Step::Lost(reason),
             _ => Step::Dry,
         }
     }
@@ -336,6 +394,7 @@ impl OnReady for Conn {
 
     fn writable(self: Rc<Self>, core: &Core) {
         self.writing.set(false);
+        self.full_s.set(0);
         self.turn_ends(core);
     }
 
@@ -355,6 +414,7 @@ impl OnReady for Conn {
         let Some(watch) = self.watch.get() else { return };
         if self.writing.get() {
             core.want_write(watch);
+            self.look_for_stall(core);
         }
         if was_clogged && !self.session.borrow().is_clogged() {
             core.poll_again(watch);

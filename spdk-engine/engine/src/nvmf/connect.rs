@@ -21,6 +21,7 @@ use nvme_wire::{Nqn, Sqe, Status};
 use super::address::Address;
 use super::conn::{Conn, Owner};
 use super::controller::{Association, Controller};
+use super::limits::DISCOVERY_MAX;
 use super::poll_group::{self, Adoption};
 use super::queues::{self, QueueRef};
 use super::secure::{self, Channel, Opened};
@@ -78,7 +79,10 @@ impl Greeter {
         let (weak_conn, weak) = (Rc::downgrade(&conn), Rc::downgrade(&greeter));
         let expire = move |core: &Core| {
             if let (Some(greeter), Some(conn)) = (weak.upgrade(), weak_conn.upgrade()) {
-                tracing::info!(peer = ?conn.peer, "connection closed: it did not connect to a controller in time");
+                if let Some(left_out) = greeter.may_log(core) {
+                    let peer = conn.peer;
+                    tracing::info!(?peer, left_out, "connection closed: it did not connect to a controller in time");
+                }
                 greeter.drop_conn(core, &conn);
             }
         };
@@ -186,14 +190,18 @@ impl Greeter {
         if request.data.cntlid != CNTLID_DYNAMIC {
             return Err(invalid(ConnectError::CNTLID));
         }
-        let mut unproven = subsystem.controllers();
-        unproven.retain(|c| !c.gate.is_open() && !c.is_ending() && c.host() == &*request.host);
-        if unproven.len() >= UNPROVEN_MAX {
+        // Anybody may have a discovery controller.
+        let (mut unproven, is_discovery) = (subsystem.controllers(), subsystem.is_discovery());
+        unproven.retain(|c| !c.is_ending() && (is_discovery || !c.gate.is_open() && c.host() == &*request.host));
+        if unproven.len() >= if is_discovery { DISCOVERY_MAX } else { UNPROVEN_MAX } {
             let oldest =
                 unproven.iter().min_by_key(|c| c.gate.since).filter(|c| core.now() >= c.gate.since + MAKES_WAY_NS);
             oldest.ok_or(Status::CONNECT_CONTROLLER_BUSY)?.end(core, "it makes way, without a proof");
         }
         let cntlid = subsystem.next_cntlid().ok_or(Status::INTERNAL_ERROR)?;
+        let is_let_in = !is_discovery && subsystem.keys_of(&request.host).and_then(|keys| keys.terms()).is_none();
+        let seat = || target.seat(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY);
+        let seat = is_let_in.then(seat).transpose()?;
         let listener = subsystem.listener(self.listen);
         let ana =
             listener.map(|l| l.ana).unwrap_or_else(|| Arc::new(super::ana::AnaStates::new(0, Default::default())));
@@ -207,6 +215,7 @@ impl Greeter {
         };
         let (of, with) = (Rc::clone(target), Rc::clone(subsystem));
         let controller = Controller::new(core, of, with, options, association, Rc::clone(conn));
+        controller.seat.replace(seat);
         subsystem.insert_controller(Rc::clone(&controller));
         self.leave(core);
         target.count_admin_queue();
@@ -217,7 +226,9 @@ impl Greeter {
         conn.session().complete_connect(slot, true, request.command.sqsize, flow_control, dw0);
         conn.queue_flush(core);
         let (host, subsystem) = (&request.host, &request.subnqn);
-        tracing::info!(%host, %subsystem, cntlid, peer = ?conn.peer, "controller connected");
+        if is_let_in || self.may_log(core).is_some() {
+            tracing::info!(%host, %subsystem, cntlid, peer = ?conn.peer, "controller connected");
+        }
         Ok(())
     }
 
@@ -251,8 +262,10 @@ impl Greeter {
         if qid > controller.options.io_queues() || controller.has_qid(qid) {
             return Err(Status::INVALID_QUEUE_ID.into());
         }
+        let seat = target.seat(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY)?;
         let peer = conn.peer;
-        let Some((stream, session)) = conn.detach(core) else { return Ok(()) };
+        let Some((stream, mut session)) = conn.detach(core) else { return Ok(()) };
+        session.set_account(controller.account.clone());
         self.leave(core);
         let queue =
             QueueRef { key: target.next_queue_key(), core: target.place_queue(subsystem), listen: self.listen.0, peer };
@@ -267,11 +280,13 @@ impl Greeter {
             session,
             connect: slot,
             cntlid: controller.cntlid(),
+            qid,
+            errors: controller.errors.clone(),
             sqsize: request.command.sqsize,
             flow_control: !request.command.disables_flow_control(),
         };
         controller.queue_sent(qid, queue);
-        queues::sent(core, queue.key, &controller, qid);
+        queues::sent(core, queue.key, &controller, qid, seat);
         core.post(queue.core, move |core| poll_group::adopt(core, adoption));
         Ok(())
     }

@@ -22,11 +22,14 @@ use super::admin;
 use super::ana::AnaStates;
 use super::auth::Gate;
 use super::conn::{Conn, Owner};
+use super::errors::ErrorLog;
 use super::events::Events;
 use super::features::Features;
+use super::limits::Seat;
 use super::options::TransportOptions;
 use super::poll_group;
 use super::queues::{QueueKey, QueueRef};
+use super::session::Account;
 use super::subsystem::Subsystem;
 use super::target::Target;
 use crate::reactor::Core;
@@ -61,6 +64,11 @@ pub struct Controller {
     pub gate: Rc<Gate>,
     pub features: Features,
     pub events: Events,
+    pub errors: ErrorLog,
+    /// Shared by the controllers of its host.
+    pub account: Account,
+    /// Of its admin queue, once it was let in.
+    pub seat: RefCell<Option<Seat>>,
     pub inbox: RefCell<super::reservation::Inbox>,
     cc: Cell<Configuration>,
     csts: Cell<ControllerStatus>,
@@ -101,7 +109,11 @@ impl Controller {
         } else {
             Events::for_io(subsystem.config.ana_reporting)
         };
+        let sibling = subsystem.controllers().into_iter().find(|other| other.host() == &*association.host);
         let controller = Rc::new(Self {
+            account: sibling.map(|sibling| sibling.account.clone()).unwrap_or_default(),
+            errors: ErrorLog::default(),
+            seat: RefCell::default(),
             gate: Gate::new(core, &conn, subsystem.keys_of(&association.host).unwrap_or_default()),
             features: Features::new(association.hostid),
             events,
@@ -175,6 +187,17 @@ impl Controller {
         self.gone.get()
     }
 
+    /// Counts its admin queue against the limits, after its proof; false when there is no room.
+    pub fn take_seat(&self) -> bool {
+        self.seat.replace(self.target.seat(&self.subsystem, self.host(), self.listen()));
+        self.seat.borrow().is_some()
+    }
+
+    /// Its connections that count against the limits.
+    pub fn seats(&self) -> usize {
+        usize::from(self.seat.borrow().is_some()) + self.queues.borrow().len()
+    }
+
     // I/O queues.
 
     /// Whether an I/O queue may be connected now.
@@ -234,7 +257,10 @@ impl Controller {
         if self.ending.replace(true) {
             return;
         }
-        tracing::info!(nqn = %self.subsystem.nqn(), cntlid = self.cntlid(), host = %self.host(), why, "controller ends");
+        // Anybody can make the others.
+        if self.seat.take().is_some() {
+            tracing::info!(nqn = %self.subsystem.nqn(), cntlid = self.cntlid(), host = %self.host(), why, "controller ends");
+        }
         for timer in [self.keep_alive_timer.take(), self.association_timer.take()].into_iter().flatten() {
             core.cancel(timer);
         }

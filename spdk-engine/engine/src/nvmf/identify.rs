@@ -95,9 +95,7 @@ fn io_controller(controller: &Controller) -> Result<Answer, Status> {
         crdt: controller.target.retry_delays(),
         ..IoController::default()
     };
-    let mut data = builder.build().map_err(|_| Status::INTERNAL_ERROR)?;
-    // Compare-and-write is not offered.
-    data.fuses = 0;
+    let data = builder.build().map_err(|_| Status::INTERNAL_ERROR)?;
     Ok(Answer::data(data.encode()))
 }
 

@@ -10,21 +10,25 @@ use nvme_wire::command::{BlockRange, DsmRange, Fuse, dsm_ranges, opcode};
 use nvme_wire::{IoCommand, Sqe, Status};
 
 use super::poll_group::{IoQueue, OpenNamespace};
-use super::reservation;
-use super::sequences::{Sequence, Then};
-use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus};
+use super::sequences::{Sequence, Steps, Then};
+use super::{fused, holds, reservation};
+use crate::bdev::{Bufs, CommandId, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
 /// Starts the command in `slot`.
 pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16) {
     let sqe = *queue.conn.session().sqe(slot);
     if queue.gate.stops(&sqe) {
+        queue.fail_second(core, slot);
         return queue.gate.answer(core, slot, async { true });
     }
     let namespace = match check(queue, &sqe) {
         Ok(namespace) => namespace,
         Err(status) => return queue.refuse(core, slot, status),
     };
+    if namespace.is_held.get() && holds::parks(core, queue, slot) {
+        return;
+    }
     let planned = match sqe.opcode {
         opcode::io::READ | opcode::io::WRITE => transfer(queue, core, slot, &sqe, &namespace),
         nvme_wire::hash::OPCODE => super::hash::execute(queue, core, slot, &sqe, &namespace),
@@ -59,6 +63,10 @@ fn transfer(
 /// Starts any other command.
 #[inline(never)]
 fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<OpenNamespace>) -> Result<(), Status> {
+    if sqe.fuse() != Fuse::Normal {
+        fused::execute(queue, core, slot, namespace);
+        return Ok(());
+    }
     match plan(queue, slot, sqe, namespace)? {
         Plan::Io { op, lba, blocks, bufs } => {
             queue.begin(slot, namespace);
@@ -70,7 +78,8 @@ fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<
             unmap(queue, core, slot, namespace, &ranges);
         }
         Plan::Sequence(sequence) => {
-            queue.spawn(core, slot, namespace, sequence.run(core.clone(), Rc::clone(queue), Rc::clone(namespace)))
+            let steps = Steps { core: core.clone(), queue: Rc::clone(queue), namespace: Rc::clone(namespace), slot };
+            queue.spawn(core, slot, namespace, sequence.run(steps));
         }
         Plan::Reservation(command) => {
             let work = reservation::execute(core.clone(), Rc::clone(queue), slot, sqe.nsid.get(), command);
@@ -106,8 +115,7 @@ fn check(queue: &IoQueue, sqe: &Sqe) -> Result<Rc<OpenNamespace>, Status> {
     {
         return Err(Status::RESERVATION_CONFLICT.with_dnr());
     }
-    // Compare-and-write is not offered (FUSES 0): without a lock on the range it would not be atomic.
-    if sqe.fuse() != Fuse::Normal { Err(Status::INVALID_FIELD) } else { Ok(namespace) }
+    Ok(namespace)
 }
 
 fn plan(queue: &IoQueue, slot: u16, sqe: &Sqe, namespace: &OpenNamespace) -> Result<Plan, Status> {
@@ -151,7 +159,7 @@ pub(super) fn check_range(range: &BlockRange, num_blocks: u64) -> Result<(), Sta
 }
 
 #[inline]
-fn transfer_bufs(
+pub(super) fn transfer_bufs(
     queue: &IoQueue,
     slot: u16,
     range: &BlockRange,
@@ -213,5 +221,9 @@ impl IoSink for UnmapRun {
         if self.left.get() == 0 {
             self.queue.finish(core, self.slot, self.status.get());
         }
+    }
+
+    fn command(&self, _tag: u64) -> Option<CommandId> {
+        Some((self.queue.key.0, self.slot))
     }
 }

@@ -8,15 +8,12 @@ use std::collections::BTreeMap;
 use nvme_wire::admin::{GetLogPage, NSID_ALL};
 use nvme_wire::ana::{AnaGroup, AnaLog, LSP_GROUPS_ONLY};
 use nvme_wire::log::{EffectsLog, FirmwareSlotLog, HealthLog, changed_namespaces, encode_id_table, lid};
-use nvme_wire::log::{ErrorEntry, supported_log_pages, window};
+use nvme_wire::log::{supported_log_pages, window};
 use nvme_wire::{SpacePadded, Status};
 
 use super::admin::Answer;
 use super::controller::Controller;
 use super::{discovery, identify};
-
-/// Error entries of the error page (ELPE is one less).
-const ERROR_ENTRIES: usize = 128;
 
 /// Answers a Get Log Page; `room` is the host's buffer in bytes.
 pub fn answer(controller: &Controller, nsid: u32, page: &GetLogPage, room: usize) -> Result<Answer, Status> {
@@ -47,7 +44,7 @@ fn io_page(controller: &Controller, nsid: u32, page: &GetLogPage) -> Result<Vec<
     }
     Ok(match page.lid {
         lid::SUPPORTED => supported(controller),
-        lid::ERROR => vec![0; ERROR_ENTRIES * ErrorEntry::SIZE],
+        lid::ERROR => controller.errors.page(),
         lid::HEALTH => health(controller).encode().to_vec(),
         lid::RESERVATION => controller.inbox.borrow_mut().take().encode().to_vec(),
         lid::FIRMWARE_SLOT => firmware_slots(),
@@ -78,7 +75,8 @@ fn supported(controller: &Controller) -> Vec<u8> {
 /// What the devices of all namespaces have counted.
 fn health(controller: &Controller) -> HealthLog {
     const DATA_UNIT_BYTES: u64 = 512 * 1000;
-    let mut log = HealthLog { available_spare: 100, ..HealthLog::default() };
+    let mut log =
+        HealthLog { available_spare: 100, error_entries: controller.errors.count().into(), ..HealthLog::default() };
     for counts in controller.subsystem.namespace_uses().iter().map(|namespace| namespace.entry.stats.total()) {
         log.data_units_read += u128::from(counts.read.bytes.div_ceil(DATA_UNIT_BYTES));
         log.data_units_written += u128::from(counts.write.bytes.div_ceil(DATA_UNIT_BYTES));

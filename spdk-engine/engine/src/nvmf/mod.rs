@@ -3,14 +3,14 @@
 //! | Module | Job | Core |
 //! |---|---|---|
 //! | [`target`], [`subsystem`] | subsystems, listening sockets, hosts, namespaces | control |
-//! | [`connect`], `secure` | connections up to their Connect; TLS | control |
+//! | [`connect`], `secure`, [`limits`] | connections up to their Connect; TLS; how many | control |
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`], [`events`], [`discovery`] | admin queues | control |
-//! | [`poll_group`], [`io`], `sequences` | I/O queues | data |
+//! | [`poll_group`], [`io`], `sequences`, `fused`, `holds` | I/O queues | data |
 //! | [`session`] | the PDU state machine, without I/O | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
 //! | [`reservation`] | who holds a namespace | both |
 //! | [`conn`] | a socket and its session | both |
-//! | [`queues`], [`ana`], [`log_limit`] | what both sides share | both |
+//! | [`queues`], [`ana`], [`errors`], [`log_limit`] | what both sides share | both |
 //! | [`rpc`] | `nvmf_*` methods, saved configuration | control |
 //!
 //! *Flow.* A connection is accepted on the control core and stays there up to its Connect. An admin queue stays; an I/O
@@ -31,11 +31,15 @@ pub mod conn;
 pub mod connect;
 pub mod controller;
 pub mod discovery;
+pub mod errors;
 pub mod events;
 pub mod features;
+mod fused;
 mod hash;
+mod holds;
 pub mod identify;
 pub mod io;
+pub mod limits;
 pub mod log_limit;
 pub mod logs;
 pub mod options;

@@ -18,19 +18,20 @@ use std::sync::Arc;
 
 use addax_hugepages::BufSlice;
 use futures::channel::oneshot;
-use nvme_wire::Status;
+use nvme_wire::{Sqe, Status};
 use uuid::Uuid;
 
 use super::ana::AnaStates;
 use super::auth::Gate;
 use super::conn::{Conn, Owner};
-use super::io;
+use super::errors::ErrorLog;
 use super::queues::{self, QueueKey};
 use super::reservation::Reservations;
 use super::sequences::Turns;
-use super::session::Session;
+use super::session::{Abort, Session};
+use super::{holds, io};
 use crate::bdev::registry::Entry;
-use crate::bdev::{Chan, IoSink, IoStatus};
+use crate::bdev::{Chan, CommandId, IoSink, IoStatus, Withdrawal};
 use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
@@ -39,6 +40,8 @@ use crate::reactor::wait::Waiters;
 
 /// How long a queue that the target closes may take to answer what executes before its socket is closed anyway.
 const DRAIN_GRACE_NS: Nanos = 100 * NANOS_PER_MS;
+/// How often an Abort looks whether the data of its command has come.
+const ABORT_POLL_NS: Nanos = NANOS_PER_MS;
 
 /// A namespace as the control core tells it to the data cores.
 #[derive(Debug, Clone)]
@@ -63,6 +66,8 @@ pub struct Adoption {
     /// The slot of the Connect.
     pub connect: u16,
     pub cntlid: u16,
+    pub qid: u16,
+    pub errors: ErrorLog,
     /// Queue size, 0's based.
     pub sqsize: u16,
     pub flow_control: bool,
@@ -86,7 +91,7 @@ pub struct PollGroup {
 
 /// The namespaces of one subsystem, opened on this core.
 pub struct NamespaceTable {
-    subsystem: u64,
+    pub subsystem: u64,
     namespaces: RefCell<BTreeMap<u32, Rc<OpenNamespace>>>,
     queues: Cell<u32>,
 }
@@ -98,6 +103,8 @@ pub struct OpenNamespace {
     pub ana_group: Cell<u32>,
     pub(super) sequences: Turns,
     pub reservations: RefCell<Option<Arc<Reservations>>>,
+    /// Some range of it is held ([`holds`]).
+    pub is_held: Cell<bool>,
     running: Cell<u32>,
     idle: Waiters,
 }
@@ -119,6 +126,7 @@ impl OpenNamespace {
             ana_group,
             sequences: Turns::default(),
             reservations: namespace.reservations.clone().into(),
+            is_held: Cell::new(false),
             running: Cell::new(0),
             idle: Waiters::default(),
         }))
@@ -133,6 +141,7 @@ impl NamespaceTable {
 
     fn add(&self, core: &Core, namespace: &NamespaceUse) {
         if let Some(open) = OpenNamespace::open(core, namespace) {
+            open.is_held.set(holds::has_any(core, self.subsystem, namespace.nsid));
             self.namespaces.borrow_mut().insert(namespace.nsid, open);
         }
     }
@@ -150,6 +159,8 @@ pub fn adopt(core: &Core, adoption: Adoption) {
     let conn = Conn::new(adoption.stream, adoption.session);
     let queue = Rc::new(IoQueue {
         key: adoption.key,
+        qid: adoption.qid,
+        errors: adoption.errors,
         host: adoption.host,
         gate: Gate::new(core, &conn, adoption.keys),
         conn: Rc::clone(&conn),
@@ -208,6 +219,18 @@ pub fn set_reservations(core: &Core, subsystem: u64, nsid: u32, state: Option<Ar
     }
 }
 
+/// Says whether writes to a namespace have to look for holds.
+pub fn set_held(core: &Core, subsystem: u64, nsid: u32, is_held: bool) {
+    if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
+        namespace.is_held.set(is_held);
+    }
+}
+
+/// The queues of a subsystem on this core, closed ones with I/O too.
+pub fn queues_of(core: &Core, subsystem: u64) -> Vec<Rc<IoQueue>> {
+    group(core).queues.borrow().values().filter(|queue| queue.table.subsystem == subsystem).cloned().collect()
+}
+
 /// Takes a namespace away; ready when all its I/O on this core has completed.
 pub fn remove_namespace(core: &Core, subsystem: u64, nsid: u32) -> impl Future<Output = ()> + use<> {
     let table = group(core).tables.borrow().get(&subsystem).cloned();
@@ -222,14 +245,27 @@ pub fn remove_namespace(core: &Core, subsystem: u64, nsid: u32) -> impl Future<O
     }
 }
 
-/// Aborts a command that has not begun to execute; false when there is none.
-pub fn abort(core: &Core, key: QueueKey, cid: u16) -> bool {
-    let queue = group(core).queues.borrow().get(&key).cloned();
-    queue.is_some_and(|queue| {
-        let aborted = queue.conn.session().abort(cid);
-        queue.conn.queue_flush(core);
-        aborted
-    })
+/// Aborts a command. True when it was stopped and has been answered within `limit`: it has no effect from then on.
+pub async fn abort(core: Core, key: QueueKey, cid: u16, limit: Nanos) -> bool {
+    let Some(queue) = group(&core).queues.borrow().get(&key).cloned() else { return false };
+    let found = queue.conn.session().abort(cid);
+    let stopped = match found {
+        Abort::Unknown => false,
+        Abort::Condemned => true,
+        Abort::Executing(slot) => queue.withdraw(&core, Some(slot), Status::ABORTED_BY_REQUEST),
+    };
+    queue.conn.queue_flush(&core);
+    let answered = async {
+        if let Some(ended) = queue.when_ended(|sqe| sqe.cid.get() == cid) {
+            let _ = ended.await;
+        }
+        while queue.conn.session().is_condemned(cid) {
+            core.sleep(ABORT_POLL_NS).await;
+        }
+        // Its answer leaves at the end of this turn, before that of the Abort.
+        core.sleep(0).await;
+    };
+    stopped && core.timeout(limit, answered).await.is_some()
 }
 
 /// Executes all that has arrived on a queue; ready when all of it has completed.
@@ -284,6 +320,8 @@ struct Settling {
 /// An I/O queue.
 pub struct IoQueue {
     pub key: QueueKey,
+    qid: u16,
+    errors: ErrorLog,
     /// The host's identifier.
     pub host: Uuid,
     pub conn: Rc<Conn>,
@@ -334,11 +372,8 @@ impl IoQueue {
         }
         self.running.set(self.running.get() - 1);
         self.count_completion();
-        if status.is(Status::INTERNAL_PATH_ERROR) {
-            // This engine is no longer the volume's. A host would use up its retries on answers; a connection that
-            // ends makes it keep the command and look for the volume again.
-            self.closing.set(true);
-            self.conn.close(core);
+        if !status.is_success() {
+            self.failed(core, slot, status);
         }
         self.conn.complete(core, slot, status);
         if !self.settling.borrow().is_empty() {
@@ -349,10 +384,38 @@ impl IoQueue {
         }
     }
 
+    #[cold]
+    fn failed(&self, core: &Core, slot: u16, status: IoStatus) {
+        self.errors.note(self.qid, self.conn.session().sqe(slot), status);
+        if status.is(Status::INTERNAL_PATH_ERROR) {
+            // This engine is no longer the volume's. A host would use up its retries on answers; a connection that
+            // ends makes it keep the command and look for the volume again.
+            self.closing.set(true);
+            self.conn.close(core);
+            self.withdraw(core, None, Status::CONTROLLER_PATHING_ERROR);
+        }
+    }
+
     /// Answers a command that never began.
+    #[cold]
     pub fn refuse(&self, core: &Core, slot: u16, status: IoStatus) {
+        if !status.is_success() {
+            self.errors.note(self.qid, self.conn.session().sqe(slot), status);
+        }
+        let second = self.conn.session().take_second(slot);
         self.count_completion();
         self.conn.complete(core, slot, status);
+        if let Some(second) = second {
+            // Another path may serve both.
+            self.refuse(core, second, if status.is_path_error() { status } else { Status::ABORTED_FAILED_FUSED });
+        }
+    }
+
+    /// Answers the second half, if any, of a command that does not reach the queue.
+    #[cold]
+    pub fn fail_second(&self, core: &Core, slot: u16) {
+        let second = self.conn.session().take_second(slot);
+        second.into_iter().for_each(|second| self.refuse(core, second, Status::ABORTED_FAILED_FUSED));
     }
 
     fn count_completion(&self) {
@@ -364,21 +427,38 @@ impl IoQueue {
     fn settle(self: &Rc<Self>, core: &Core) -> Option<oneshot::Receiver<()>> {
         self.conn.pump_all(core);
         self.hurry(core);
-        let started = self.started.borrow();
-        let executing = started.iter().enumerate().filter(|(_, n)| n.is_some());
-        let slots: Vec<u16> = executing.map(|(index, _)| index as u16).collect();
+        self.when_ended(|_| true)
+    }
+
+    /// Resolves when the commands have ended that execute now and that `which` picks; none if there are none.
+    pub fn when_ended(&self, which: impl Fn(&Sqe) -> bool) -> Option<oneshot::Receiver<()>> {
+        let (started, session) = (self.started.borrow(), self.conn.session());
+        let executing = started.iter().enumerate().filter(|(_, n)| n.is_some()).map(|(index, _)| index as u16);
+        let slots: Vec<u16> = executing.filter(|slot| which(session.sqe(*slot))).collect();
         if slots.is_empty() {
             return None;
         }
         let (done, wait) = oneshot::channel();
-        self.settling.borrow_mut().push(Settling { slots, done });
+        let mut settling = self.settling.borrow_mut();
+        settling.retain(|entry| !entry.done.is_canceled());
+        settling.push(Settling { slots, done });
         Some(wait)
     }
 
-    /// Somebody waits for the queue's commands, with a deadline that knows nothing of rate limits.
+    /// Somebody waits for the queue's commands, with a deadline that knows nothing of rate limits and holds. What these keep back is
+    /// not executed: hosts send a command again after a path error, and it waits its turn then.
     fn hurry(&self, core: &Core) {
-        let used: Vec<_> = self.started.borrow().iter().flatten().cloned().collect();
-        used.iter().for_each(|namespace| namespace.chan.release_all(core));
+        self.withdraw(core, None, Status::CONTROLLER_PATHING_ERROR);
+    }
+
+    /// Ends one command where that is possible, or all that have not begun; whether there were any.
+    fn withdraw(&self, core: &Core, slot: Option<u16>, status: Status) -> bool {
+        let parked = holds::unpark(core, self.key, slot);
+        parked.iter().for_each(|slot| self.refuse(core, *slot, status));
+        let mut used: Vec<_> = self.started.borrow().iter().flatten().cloned().collect();
+        used.dedup_by(|one, other| Rc::ptr_eq(one, other));
+        let which = Withdrawal { queue: self.key.0, slot, status };
+        used.iter().fold(!parked.is_empty(), |any, namespace| namespace.chan.withdraw(core, which) | any)
     }
 
     fn settle_slot(&self, slot: u16) {
@@ -414,6 +494,7 @@ impl IoQueue {
             return;
         }
         self.conn.close(core);
+        self.hurry(core);
         if self.running.get() == 0 {
             self.gone(core);
         }
@@ -439,6 +520,10 @@ impl Owner for IoQueue {
 impl IoSink for IoQueue {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         self.finish(core, tag as u16, status);
+    }
+
+    fn command(&self, tag: u64) -> Option<CommandId> {
+        Some((self.key.0, tag as u16))
     }
 
     fn lend(&self, tag: u64, data: &BufSlice) -> bool {

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 
 use super::controller::Controller;
+use super::limits::Seat;
 use crate::reactor::{CONTROL, Core, CoreId};
 
 /// Names an I/O queue; never used twice.
@@ -22,11 +23,11 @@ pub struct QueueRef {
 
 /// On the control core: which controller a queue belongs to.
 #[derive(Default)]
-struct Owners(RefCell<HashMap<QueueKey, (Weak<Controller>, u16)>>);
+struct Owners(RefCell<HashMap<QueueKey, (Weak<Controller>, u16, Seat)>>);
 
 /// Control core: a queue of `controller` was sent to a data core.
-pub fn sent(core: &Core, key: QueueKey, controller: &Rc<Controller>, qid: u16) {
-    core.local(Owners::default).0.borrow_mut().insert(key, (Rc::downgrade(controller), qid));
+pub fn sent(core: &Core, key: QueueKey, controller: &Rc<Controller>, qid: u16, seat: Seat) {
+    core.local(Owners::default).0.borrow_mut().insert(key, (Rc::downgrade(controller), qid, seat));
 }
 
 /// Control core: whose a queue is.
@@ -38,7 +39,7 @@ pub fn controller(core: &Core, key: QueueKey) -> Option<Rc<Controller>> {
 pub fn gone(core: &Core, key: QueueKey) {
     core.post(CONTROL, move |core| {
         let owner = core.local(Owners::default).0.borrow_mut().remove(&key);
-        if let Some((controller, qid)) = owner
+        if let Some((controller, qid, _seat)) = owner
             && let Some(controller) = controller.upgrade()
         {
             controller.queue_gone(qid, key);

@@ -9,14 +9,15 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
+use futures::channel::oneshot;
 use nvme_wire::Status;
 use nvme_wire::command::{BlockRange, CopyRange, copy_ranges};
 use smallvec::smallvec;
 
 use super::io::check_range;
 use super::poll_group::{IoQueue, OpenNamespace};
-use crate::bdev::IoOp;
-use crate::bdev::awaited::{PIECE_BYTES, pieces, try_run};
+use crate::bdev::awaited::{PIECE_BYTES, pieces};
+use crate::bdev::{Bufs, CommandId, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 use crate::reactor::wait::Waiters;
 
@@ -32,6 +33,46 @@ const RUNNING_MAX: u32 = 32;
 pub struct Turns {
     running: Cell<u32>,
     ended: Waiters,
+}
+
+/// A command that executes by I/Os which it awaits.
+pub struct Steps {
+    pub core: Core,
+    pub queue: Rc<IoQueue>,
+    pub namespace: Rc<OpenNamespace>,
+    pub slot: u16,
+}
+
+/// Hears of the end of one of them.
+struct Step {
+    command: CommandId,
+    done: Cell<Option<oneshot::Sender<IoStatus>>>,
+}
+
+impl IoSink for Step {
+    fn io_done(self: Rc<Self>, _core: &Core, _tag: u64, status: IoStatus) {
+        if let Some(done) = self.done.take() {
+            let _ = done.send(status);
+        }
+    }
+
+    fn command(&self, _tag: u64) -> Option<CommandId> {
+        Some(self.command)
+    }
+}
+
+impl Steps {
+    /// One I/O, unless the connection is closed.
+    pub async fn io(&self, op: IoOp, (lba, blocks): (u64, u64), bufs: Bufs) -> Result<(), Status> {
+        if !self.queue.conn.is_open() {
+            return Err(Status::ABORTED_SQ_DELETION);
+        }
+        let (done, ended) = oneshot::channel();
+        let step = Rc::new(Step { command: (self.queue.key.0, self.slot), done: Cell::new(Some(done)) });
+        self.namespace.chan.submit(&self.core, Io::new(op, lba, blocks, bufs, step, 0));
+        let status = ended.await.unwrap_or(Status::INTERNAL_ERROR);
+        if status.is_success() { Ok(()) } else { Err(status) }
+    }
 }
 
 /// Ranges that are read in order.
@@ -67,35 +108,35 @@ impl Sequence {
         Ok(Self { ranges, then: Then::Write { lba, fua } })
     }
 
-    pub async fn run(self, core: Core, queue: Rc<IoQueue>, namespace: Rc<OpenNamespace>) -> Result<(), Status> {
-        let Turns { running, ended } = &namespace.sequences;
+    pub async fn run(self, steps: Steps) -> Result<(), Status> {
+        let Turns { running, ended } = &steps.namespace.sequences;
         ended.until(|| running.get() < RUNNING_MAX).await;
         running.update(|count| count + 1);
-        let outcome = self.steps(&core, &queue, &namespace).await;
+        let outcome = self.steps(&steps).await;
         running.update(|count| count - 1);
         ended.wake();
         outcome
     }
 
-    async fn steps(&self, core: &Core, queue: &IoQueue, namespace: &OpenNamespace) -> Result<(), Status> {
+    pub async fn steps(&self, steps: &Steps) -> Result<(), Status> {
+        let Steps { queue, namespace, .. } = steps;
         let is_fenced =
             || namespace.reservations.borrow().as_ref().is_some_and(|state| !state.allows(queue.host, true));
-        let (chan, shift) = (&namespace.chan, namespace.block_shift);
+        let shift = namespace.block_shift;
         let mut done = 0;
         for (from, blocks) in
             self.ranges.iter().flat_map(|range| pieces((range.slba, range.blocks.into()), PIECE_BYTES >> shift))
         {
             let data = Buf::alloc_unpooled((blocks << shift) as usize).into_slice();
-            try_run(core, chan, IoOp::Read, (from, blocks), smallvec![data.clone()]).await?;
+            steps.io(IoOp::Read, (from, blocks), smallvec![data.clone()]).await?;
             match &self.then {
-                _ if !queue.conn.is_open() => return Err(Status::ABORTED_SQ_DELETION),
                 Then::Nothing => {}
                 Then::Compare(with)
                     if with.slice((done << shift) as usize..).slice(..data.len()).to_vec() == data.to_vec() => {}
                 Then::Compare(_) => return Err(Status::COMPARE_FAILURE),
                 Then::Write { .. } if is_fenced() => return Err(Status::ABORTED_PREEMPT),
                 &Then::Write { lba, fua } => {
-                    try_run(core, chan, IoOp::Write { fua }, (lba + done, blocks), smallvec![data]).await?
+                    steps.io(IoOp::Write { fua }, (lba + done, blocks), smallvec![data]).await?
                 }
             }
             done += blocks;

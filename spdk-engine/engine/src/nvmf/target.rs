@@ -19,6 +19,7 @@ use serde_json::Value;
 use super::address::Address;
 use super::conn::Conn;
 use super::connect::Greeter;
+use super::limits::{self, ConnectionLimits, Pace, Seat, Seats};
 use super::log_limit::LogLimit;
 use super::options::TransportOptions;
 use super::queues::QueueKey;
@@ -35,6 +36,8 @@ pub const UNASSOCIATED_MAX: usize = 1024;
 pub const MAKES_WAY_NS: Nanos = 1000 * NANOS_PER_MS;
 /// Connections accepted per readiness event.
 const ACCEPTS_MAX: usize = 16;
+/// The shortest pause of a paced listener: a core that wakes for every connection would take more from others.
+const ACCEPT_PAUSE_NS: Nanos = 10 * NANOS_PER_MS;
 /// When to accept again after an error.
 const ACCEPT_RETRY_NS: Nanos = 100 * NANOS_PER_MS;
 /// Subsystems by default, the discovery subsystem not counted: one for each volume and for each replica of a node.
@@ -74,6 +77,8 @@ pub struct Target {
     admin_qpairs: Cell<u64>,
     /// Connections without a controller and when they came, oldest first.
     unassociated: RefCell<BTreeMap<u64, (Nanos, Weak<Conn>)>>,
+    pub limits: Cell<ConnectionLimits>,
+    discovery_pace: Pace,
     /// Bounds what refused hosts write to the log.
     pub refusals: LogLimit,
     /// What hosts may authenticate with.
@@ -126,6 +131,8 @@ impl Target {
             config: RefCell::new(None),
             admin_qpairs: Cell::new(0),
             unassociated: RefCell::default(),
+            limits: Cell::default(),
+            discovery_pace: Pace::default(),
             refusals: LogLimit::default(),
             dhchap: RefCell::default(),
         }))
@@ -334,6 +341,9 @@ impl Target {
             listener: RefCell::new(Some(listener)),
             watch: Cell::new(None),
             users: Cell::new(1),
+            seats: Seats::default(),
+            pace: Pace::default(),
+            resumes: Cell::new(false),
             target: Rc::downgrade(self),
         });
         socket.watch.set(Some(self.core.watch(raw, Rc::clone(&socket) as Rc<dyn OnReady>)));
@@ -417,6 +427,23 @@ impl Target {
         self.unassociated.borrow_mut().remove(&number);
     }
 
+    /// Lets one more connection of a host in, if the limits allow it.
+    pub fn seat(&self, subsystem: &Subsystem, host: &str, listen: Address) -> Option<Seat> {
+        let most = self.limits.get();
+        let of_host = subsystem.controllers().iter().filter(|c| c.host() == host).map(|c| c.seats()).sum();
+        let sockets = self.sockets.borrow();
+        let socket = sockets.get(&listen).filter(|_| limits::has_room(of_host, most.connections_per_host))?;
+        socket.seats.take(most.connections_per_listener).inspect(|_| socket.pace.refund(most.strangers_per_sec))
+    }
+
+    /// A discovery controller has sent a command.
+    pub fn pace_discovery(&self, conn: &Rc<Conn>) {
+        let wait = self.discovery_pace.spend(self.core.now(), self.limits.get().strangers_per_sec);
+        if wait > 0 {
+            conn.pause(&self.core, wait);
+        }
+    }
+
     /// Whether one more connection can be taken. The oldest makes way if it has had its time, or idle ones would lock all hosts out.
     fn make_room(&self) -> bool {
         let is_full = || self.unassociated.borrow().len() >= UNASSOCIATED_MAX;
@@ -442,6 +469,10 @@ struct ListenSocket {
     listener: RefCell<Option<Box<dyn Listener>>>,
     watch: Cell<Option<WatchId>>,
     users: Cell<usize>,
+    seats: Seats,
+    pace: Pace,
+    /// Accepting goes on by itself.
+    resumes: Cell<bool>,
     target: Weak<Target>,
 }
 
@@ -455,11 +486,15 @@ impl ListenSocket {
 
     fn accept(self: &Rc<Self>, core: &Core) {
         let Some(target) = self.target.upgrade() else { return };
+        let mut wait = 0;
         for _ in 0..ACCEPTS_MAX {
             let accepted = match self.listener.borrow_mut().as_mut() {
                 Some(listener) => listener.accept(),
                 None => return,
             };
+            if accepted.is_ok() {
+                wait = self.pace.spend(core.now(), target.limits.get().strangers_per_sec);
+            }
             match accepted {
                 Ok(stream) if !target.make_room() => {
                     if let Some(left_out) = target.refusals.allow(core.now()) {
@@ -471,20 +506,32 @@ impl ListenSocket {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
                     tracing::warn!(address = ?self.address, %error, "cannot accept a connection");
-                    let socket = Rc::clone(self);
-                    core.after(ACCEPT_RETRY_NS, Rc::new(move |core| socket.accept(core)));
-                    return;
+                    wait = ACCEPT_RETRY_NS;
                 }
             }
+            if wait > 0 {
+                break;
+            }
         }
+        // Meanwhile connections wait in the kernel, which turns away what it has no room for.
+        self.resumes.set(true);
         let socket = Rc::clone(self);
-        core.defer(move |core| socket.accept(core));
+        let resume = move |core: &Core| {
+            socket.resumes.set(false);
+            socket.accept(core);
+        };
+        if wait == 0 {
+            return core.defer(resume);
+        }
+        core.after(wait.max(ACCEPT_PAUSE_NS), Rc::new(resume));
     }
 }
 
 impl OnReady for ListenSocket {
     fn readable(self: Rc<Self>, core: &Core) {
-        self.accept(core);
+        if !self.resumes.get() {
+            self.accept(core);
+        }
     }
 
     fn writable(self: Rc<Self>, _core: &Core) {}

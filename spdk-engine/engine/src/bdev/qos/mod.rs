@@ -6,7 +6,7 @@
 //!
 //! *Invariants.* No lock and no message between cores; a device without limits pays one load per I/O. Flushes are never held;
 //! deallocations and zeroes count as writes of no bytes. Lines are bounded by the depths of the queues above. A reset or a close
-//! lets everything go that waits.
+//! lets everything go that waits; what its submitter takes back is never executed.
 
 mod rpc;
 #[cfg(test)]
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Chan, Io, IoOp};
+use super::{Chan, Io, IoOp, Withdrawal};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::timer::TimerId;
@@ -170,6 +170,23 @@ impl Chan {
         }
         let first = line.waiting.borrow_mut().pop_front();
         first.map(|io| self.submit_range(core, io)).is_some()
+    }
+
+    pub(super) fn withdraw_waiting(&self, core: &Core, which: Withdrawal) -> bool {
+        let mut any = false;
+        for (number, line) in self.throttle.lines.iter().enumerate() {
+            // What the first has booked is spent: the next may cost more.
+            let booked = line.waiting.borrow().front().is_some_and(|io| which.means(io));
+            let (meant, rest): (VecDeque<Io>, _) = line.waiting.take().into_iter().partition(|io| which.means(io));
+            line.waiting.replace(rest);
+            any |= !meant.is_empty();
+            meant.into_iter().for_each(|io| core.complete(io, which.status));
+            if booked {
+                line.timer.take().into_iter().for_each(|timer| core.cancel(timer));
+                self.advance(core, number);
+            }
+        }
+        any
     }
 
     /// Lets all go that limits hold back now.

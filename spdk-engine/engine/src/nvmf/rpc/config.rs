@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use super::subsystems::hex_upper;
+use crate::nvmf::limits::ConnectionLimits;
 use crate::nvmf::subsystem::{Namespace, Subsystem};
 use crate::nvmf::target::{Target, target};
 use crate::rpc::Methods;
@@ -21,6 +22,9 @@ pub fn register(methods: &mut Methods) {
         let [crdt1, crdt2, crdt3] = target.retry_delays();
         if [crdt1, crdt2, crdt3] != [0; 3] {
             entries.push(entry("nvmf_set_crdt", json!({ "crdt1": crdt1, "crdt2": crdt2, "crdt3": crdt3 })));
+        }
+        if target.limits.get() != ConnectionLimits::default() {
+            entries.push(entry("addax_nvmf_set_limits", json!(target.limits.get())));
         }
         entries.extend(target.transport().map(|t| entry("nvmf_create_transport", t.config())));
         for subsystem in target.subsystems().iter().filter(|s| !s.is_deleting()) {

@@ -111,6 +111,14 @@ pub fn register(methods: &mut Methods) {
             false => Err(RpcError::internal("Must not call more than once")),
         }
     });
+    methods.add("addax_nvmf_set_limits", When::Always, |app, params| async move {
+        let limits = serde_json::from_value(params.unwrap_or_else(|| json!({})));
+        named_target(&app, None)?.limits.set(limits.map_err(|error| RpcError::invalid_params(error.to_string()))?);
+        Ok(json!(true))
+    });
+    methods.add("addax_nvmf_get_limits", When::Always, |app, _| async move {
+        Ok(json!(named_target(&app, None)?.limits.get()))
+    });
     methods.add("nvmf_set_crdt", When::Startup, |app, params| async move {
         let RetryDelays { crdt1, crdt2, crdt3 } = decode(params, invalid_parameters)?;
         named_target(&app, None)?.set_retry_delays([crdt1, crdt2, crdt3]);

@@ -9,13 +9,15 @@
 //! [`Session::complete`] → (C2HData) → response. One R2T per command covers all of its data.
 //!
 //! *Invariants.* At most as many commands are outstanding as the queue is deep. Commands that wait for a buffer get one
-//! in the order of their arrival, as long as the session holds no more of them than are free. Nothing is parsed while
-//! more than [`OUTPUT_BYTES_MAX`] wait for the socket.
+//! in the order of their arrival, as long as the session holds no more of them than are free and its host does not owe too much data
+//! (`debt`). Only I/O queues that were let in use the pool. Nothing is parsed while more than [`OUTPUT_BYTES_MAX`] wait for the socket.
 //!
 //! *When things fail.* A peer that breaks the protocol gets a termination request: [`Fault::Terminated`]; nothing more
 //! is parsed, and the owner waits for the peer to close. A wrong data digest fails its command only. More commands
 //! than the queue is deep, or a termination request from the host, end the connection at once: [`Fault::Broken`].
 
+mod debt;
+mod fused;
 mod rx;
 mod slots;
 #[cfg(test)]
@@ -25,10 +27,12 @@ mod tx;
 use std::collections::VecDeque;
 
 use addax_hugepages::{Buf, BufPool, BufSlice};
-use nvme_wire::command::{Direction, opcode};
+use nvme_wire::command::{Direction, Fuse, opcode};
 use nvme_wire::pdu::{C2hData, DIGEST_SIZE, DataDigest, Fes, H2cData, MAX_HEADER_SIZE, R2t};
 use nvme_wire::{Cqe, Decoded, Layout, Link, Pdu, Role, Sgl, Sqe, Status, TermError};
 
+pub use debt::Account;
+use debt::Debt;
 pub use rx::Input;
 use slots::{Slots, Stage};
 pub use tx::{Output, Pieces};
@@ -46,6 +50,10 @@ const INPUT_BESIDE_DATA: usize = 1 << 10;
 /// Commands that a peer may send before it is let in, and the bytes of each.
 const STRANGER_COMMANDS: u8 = 32;
 const STRANGER_BYTES: u32 = 4096;
+/// Output of an admin queue beyond which no more data is given to its host.
+const ADMIN_OUTPUT_BYTES: usize = 256 << 10;
+/// Bytes that a peer may still send after a termination request.
+const IGNORED_BYTES_MAX: usize = 1 << 20;
 
 /// What the transport allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,8 +106,21 @@ pub enum Reason {
     PeerTerminated(TermError),
     #[error("the host sent more commands than the queue is deep")]
     Overrun,
+    #[error("the host goes on sending after a termination request")]
+    Flood,
     #[error("the target closes the queue")]
     Stopped,
+}
+
+/// What has become of a command that was to be aborted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Abort {
+    /// There is none.
+    Unknown,
+    /// It will never execute, and is answered now or when its data has come.
+    Condemned,
+    /// It was given out, in this slot.
+    Executing(u16),
 }
 
 /// The answer to a command.
@@ -165,6 +186,16 @@ pub struct Session {
     muted: bool,
     /// Commands left to a peer that was not let in yet.
     stranger: Option<u8>,
+    /// The last command, if it is the first half of a fused pair; or whether it was, and has failed.
+    lone: Option<u16>,
+    first_failed: bool,
+    /// One of these three is set: the next command is more than a matter of routine.
+    is_wary: bool,
+    /// Whether commands get buffers of the pool.
+    uses_pool: bool,
+    debt: Debt,
+    /// Bytes received after a fault.
+    ignored: usize,
     queue: Queue,
     flow_control: bool,
     sq_size: u16,
@@ -190,6 +221,12 @@ impl Session {
             fault: None,
             muted: false,
             stranger: None,
+            lone: None,
+            first_failed: false,
+            is_wary: false,
+            uses_pool: true,
+            debt: Debt::default(),
+            ignored: 0,
             queue: Queue::None,
             flow_control: true,
             sq_size: limits.depth,
@@ -215,6 +252,12 @@ impl Session {
             fault: Some(Fault::Broken(Reason::Stopped)),
             muted: true,
             stranger: None,
+            lone: None,
+            first_failed: false,
+            is_wary: false,
+            uses_pool: false,
+            debt: Debt::default(),
+            ignored: 0,
             queue: Queue::None,
             flow_control: true,
             sq_size: self.sq_size,
@@ -226,6 +269,31 @@ impl Session {
     /// A stranger may send a few small commands, and gets no buffer of the pool: those are for hosts that were let in.
     pub fn set_stranger(&mut self, is: bool) {
         self.stranger = is.then_some(STRANGER_COMMANDS);
+        self.is_wary |= is;
+        self.uses_pool = !is && self.queue != Queue::Admin;
+    }
+
+    /// Books the data that is asked for from now on to a host's account.
+    pub fn set_account(&mut self, account: Account) {
+        self.debt = Debt::of(account);
+    }
+
+    /// Whether commands wait for the host: for their data, or for their other half.
+    #[must_use]
+    pub fn is_owed(&self) -> bool {
+        self.receiving > 0 || self.lone.is_some()
+    }
+
+    /// A second has passed; for how many a command has waited for the host.
+    pub fn age(&mut self) -> u8 {
+        self.slots.age()
+    }
+
+    /// Whether others may be waiting for the buffers that the session has.
+    #[must_use]
+    pub fn is_pressed(&self) -> bool {
+        let is_scarce = |len| self.pool.free(len) < self.pool.count(len) / 2;
+        self.debt.is_full() || is_scarce(1) || is_scarce(self.limits.max_io as usize)
     }
 
     /// Why no more commands are taken, if so.
@@ -289,6 +357,10 @@ impl Session {
     pub fn target(&mut self) -> Target<'_> {
         if self.fault.is_some() {
             // Only the end of the stream is of interest now.
+            self.ignored += self.input.unread().len();
+            if self.ignored > IGNORED_BYTES_MAX {
+                self.fault = Some(Fault::Broken(Reason::Flood));
+            }
             self.input.clear();
             return Target::Scratch(self.input.space());
         }
@@ -385,15 +457,13 @@ impl Session {
     }
 
     fn take_command(&mut self, sqe: &Sqe, layout: &Layout) -> Result<(), TermError> {
-        match &mut self.stranger {
-            None => {}
-            Some(0) => return Err(TermError::sequence()),
-            Some(left) => *left -= 1,
-        }
         let Some(index) = self.slots.take(sqe) else {
             self.fault = Some(Fault::Broken(Reason::Overrun));
             return Ok(());
         };
+        if (sqe.fuse() != Fuse::Normal) | self.is_wary {
+            self.take_warily(index)?;
+        }
         self.sq_head = if self.sq_head + 1 >= self.sq_size { 0 } else { self.sq_head + 1 };
         let direction = self.slots.get(index).direction;
         let moves_data = matches!(direction, Direction::HostToController | Direction::ControllerToHost);
@@ -416,8 +486,8 @@ impl Session {
                 self.take_in_capsule(index, layout);
                 Ok(())
             }
-            Sgl::Transport { length: length @ 1.. } if self.stranger.is_some() && moves_data => {
-                self.take_from_stranger(index, length);
+            Sgl::Transport { length: length @ 1.. } if !self.uses_pool && moves_data => {
+                self.take_beside_pool(index, length);
                 Ok(())
             }
             Sgl::Transport { length: 1.. } if moves_data => {
@@ -434,9 +504,27 @@ impl Session {
     }
 
     #[cold]
-    fn take_from_stranger(&mut self, index: u16, length: u32) {
-        if length > STRANGER_BYTES {
-            return self.complete(index, Status::COMMAND_SEQUENCE_ERROR.into());
+    fn take_warily(&mut self, index: u16) -> Result<(), TermError> {
+        if let Some(left) = &mut self.stranger {
+            *left = left.checked_sub(1).ok_or(TermError::sequence())?;
+        }
+        self.pair(index);
+        self.first_failed = false;
+        self.is_wary = self.stranger.is_some() || self.lone.is_some();
+        Ok(())
+    }
+
+    /// Data of strangers and of admin queues, which anybody can have by discovery.
+    #[cold]
+    fn take_beside_pool(&mut self, index: u16, length: u32) {
+        let to_host = self.slots.get(index).direction == Direction::ControllerToHost;
+        let refusal = match self.stranger {
+            Some(_) => (length > STRANGER_BYTES).then_some(Status::COMMAND_SEQUENCE_ERROR),
+            None if to_host => (self.output.bytes() > ADMIN_OUTPUT_BYTES).then_some(Status::COMMAND_INTERRUPTED),
+            None => (length > self.limits.in_capsule_control).then_some(Status::INVALID_FIELD),
+        };
+        if let Some(status) = refusal {
+            return self.complete(index, status.into());
         }
         self.slots.get_mut(index).data = Some(Buf::alloc_unpooled(length as usize).into_slice());
         self.has_buffer(index);
@@ -449,12 +537,12 @@ impl Session {
         let intact = !layout.data_digest || digest.is_some_and(|received| digest_of(&data).matches(received));
         let slot = self.slots.get_mut(index);
         slot.data = Some(data);
-        slot.verdict = match slot.direction {
-            Direction::ControllerToHost => Some(Status::INVALID_FIELD),
-            Direction::Bidirectional => Some(Status::INVALID_OPCODE),
-            Direction::HostToController | Direction::None if !intact => Some(Status::TRANSIENT_TRANSPORT_ERROR),
-            Direction::HostToController | Direction::None => None,
-        };
+        match slot.direction {
+            Direction::ControllerToHost => slot.verdict = Some(Status::INVALID_FIELD),
+            Direction::Bidirectional => slot.verdict = Some(Status::INVALID_OPCODE),
+            Direction::HostToController | Direction::None if intact => {}
+            Direction::HostToController | Direction::None => slot.verdict = Some(Status::TRANSIENT_TRANSPORT_ERROR),
+        }
         self.make_ready(index);
     }
 
@@ -531,15 +619,19 @@ impl Session {
             if slot.stage == Stage::Receiving {
                 self.receiving -= 1;
             }
+            if slot.pooled {
+                self.debt.pay(&self.pool, slot.len as usize);
+            }
             slot.stage = Stage::Executing;
             self.make_ready(payload.slot);
+            self.retry_buffers();
         }
     }
 
     /// The command has all it needs: it is given out, or answered when the answer is certain.
     fn make_ready(&mut self, index: u16) {
         match self.slots.get(index).verdict {
-            Some(status) => self.complete(index, status.into()),
+            Some(verdict) => self.conclude(index, verdict),
             None => self.ready.push_back(index),
         }
     }
@@ -548,7 +640,11 @@ impl Session {
     pub fn retry_buffers(&mut self) -> bool {
         let mut any = false;
         while let Some(index) = self.starved.front().copied() {
-            let len = self.slots.get(index).len as usize;
+            let slot = self.slots.get(index);
+            let len = slot.len as usize;
+            if slot.direction != Direction::ControllerToHost && self.debt.is_full() {
+                break;
+            }
             // A queue has no more buffers than are left for others: a slow device cannot take them all.
             if self.slots.pooled() > self.pool.free(len) {
                 break;
@@ -571,7 +667,11 @@ impl Session {
             return self.make_ready(index);
         }
         slot.stage = Stage::Receiving;
+        slot.waited_s = 0;
         self.receiving += 1;
+        if slot.pooled {
+            self.debt.incur(&self.pool, slot.len as usize);
+        }
         let r2t = R2t { cid: slot.sqe.cid.get(), ttag: index + 1, r2to: 0, r2tl: slot.len };
         let header = self.link.encode(&Pdu::R2t(r2t), 0);
         self.output.push_bytes(&header);
@@ -608,6 +708,8 @@ impl Session {
         self.payload = None;
         self.direct = 0;
         self.receiving = 0;
+        self.lone = None;
+        self.debt.forgive();
         self.starved.clear();
         let ready = std::mem::take(&mut self.ready);
         let unstarted = |(index, slot): (u16, &slots::Slot)| {
@@ -615,6 +717,7 @@ impl Session {
         };
         let drop: Vec<u16> = self.slots.used().filter_map(unstarted).collect();
         for index in drop {
+            self.slots.get_mut(index).partner = None;
             self.slots.release(index);
         }
     }
@@ -677,13 +780,36 @@ impl Session {
         }
     }
 
-    /// Aborts a command that has not begun to execute; false when there is none of that kind.
-    pub fn abort(&mut self, cid: u16) -> bool {
-        let found = self.slots.used().find(|(_, s)| s.sqe.cid.get() == cid && s.stage == Stage::Starved);
-        let Some((index, _)) = found else { return false };
-        self.starved.retain(|i| *i != index);
-        self.complete(index, Status::ABORTED_BY_REQUEST.into());
-        true
+    /// Aborts a command unless it was given out.
+    pub fn abort(&mut self, cid: u16) -> Abort {
+        let Some(index) = self.find(cid) else { return Abort::Unknown };
+        // A pair that is whole is given out together.
+        let executes = |index| self.slots.get(index).stage == Stage::Executing;
+        if executes(index) || self.slots.get(index).partner.is_some_and(executes) {
+            return Abort::Executing(index);
+        }
+        self.condemn(index, Status::ABORTED_BY_REQUEST);
+        Abort::Condemned
+    }
+
+    /// Whether an aborted command still waits for its data.
+    #[must_use]
+    pub fn is_condemned(&self, cid: u16) -> bool {
+        self.find(cid).is_some_and(|index| self.slots.get(index).verdict == Some(Status::ABORTED_BY_REQUEST))
+    }
+
+    fn find(&self, cid: u16) -> Option<u16> {
+        self.slots.used().find(|(_, slot)| slot.sqe.cid.get() == cid).map(|(index, _)| index)
+    }
+
+    /// Answers a command that was not given out: now, or after the data that it has asked for, which must still find its slot.
+    fn condemn(&mut self, index: u16, status: Status) {
+        let slot = self.slots.get_mut(index);
+        slot.verdict = Some(status);
+        if slot.stage != Stage::Receiving {
+            self.starved.retain(|starved| *starved != index);
+            self.conclude(index, status);
+        }
     }
 }
 

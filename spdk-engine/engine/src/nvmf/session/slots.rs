@@ -15,6 +15,8 @@ pub enum Stage {
     Starved,
     /// An R2T was sent; its data is being received.
     Receiving,
+    /// Half of a fused pair that has its data.
+    Paired,
     /// Given to the owner of the session.
     Executing,
 }
@@ -34,6 +36,10 @@ pub struct Slot {
     pub pooled: bool,
     /// The answer, when it is certain before the command was executed.
     pub verdict: Option<Status>,
+    /// The other half of a fused pair, until they are given out or answered.
+    pub partner: Option<u16>,
+    /// Seconds for which it has waited for the host.
+    pub waited_s: u8,
 }
 
 impl Slot {
@@ -47,6 +53,8 @@ impl Slot {
             data: None,
             pooled: false,
             verdict: None,
+            partner: None,
+            waited_s: 0,
         }
     }
 }
@@ -134,6 +142,15 @@ impl Slots {
         let index = tag.checked_sub(1)?;
         let slot = self.table.get(usize::from(index))?;
         (slot.stage != Stage::Free).then_some(index)
+    }
+
+    /// A second has passed for those that wait for the host; the longest wait.
+    pub fn age(&mut self) -> u8 {
+        let waiting = self.table.iter_mut().filter(|slot| matches!(slot.stage, Stage::Receiving | Stage::Paired));
+        waiting.fold(0, |longest, slot| {
+            slot.waited_s = slot.waited_s.saturating_add(1);
+            longest.max(slot.waited_s)
+        })
     }
 
     /// Slots in use.

@@ -57,6 +57,8 @@ impl Engine {
             let config = StartConfig { cpus: vec![0, 1], pool, options, pin: false };
             run(config, move |app| {
                 let mut methods = Methods::default();
+                crate::bdev::rpc::register(&mut methods);
+                crate::bdev::qos::register(&mut methods);
                 crate::keyring::register(&mut methods);
                 nvmf::register(&mut methods);
                 let core = app.core().clone();
@@ -81,6 +83,37 @@ impl Engine {
         engine.ok("nvmf_subsystem_add_ns", json!({ "nqn": SUBSYSTEM, "namespace": { "bdev_name": "M0" } }));
         engine.ok("nvmf_subsystem_add_host", json!({ "nqn": SUBSYSTEM, "host": HOST }));
         engine
+    }
+
+    /// As [`Self::with_namespace`], over a delay device.
+    pub fn with_delay(read_us: u64, write_us: u64) -> Self {
+        let engine = Self::start();
+        engine.add_malloc("M0");
+        engine.add_delay("M0", read_us, write_us);
+        engine.ok("nvmf_subsystem_add_ns", json!({ "nqn": SUBSYSTEM, "namespace": { "bdev_name": "D0" } }));
+        engine.ok("nvmf_subsystem_add_host", json!({ "nqn": SUBSYSTEM, "host": HOST }));
+        engine
+    }
+
+    /// Adds the device `D0`.
+    pub fn add_delay(&self, base: &str, read_us: u64, write_us: u64) {
+        let params = json!({ "name": "D0", "base_bdev_name": base, "avg_read_latency": read_us,
+            "p99_read_latency": read_us, "avg_write_latency": write_us, "p99_write_latency": write_us });
+        self.ok("bdev_delay_create", params);
+    }
+
+    /// Reads that a device has completed.
+    pub fn reads(&self, name: &'static str) -> u64 {
+        self.on_control(move |app| app.registry().find(name).unwrap().stats.total().read.ops)
+    }
+
+    /// Waits for what the engine brings about by itself.
+    pub fn until(&self, done: impl Fn() -> bool) {
+        let began = std::time::Instant::now();
+        while !done() {
+            assert!(began.elapsed() < PATIENCE, "in vain: {}", self.ok("nvmf_get_stats", json!({})));
+            std::thread::sleep(Duration::from_millis(5));
+        }
     }
 
     /// As [`Self::with_namespace`], over a device whose I/O ends only while the gate is open.

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpStream};
 use nvme_wire::admin::{AdminCommand, Identify};
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand, PropertySize};
 use nvme_wire::identify::IDENTIFY_SIZE;
-use nvme_wire::pdu::{H2cData, IcReq};
+use nvme_wire::pdu::{H2cData, IcReq, R2t};
 use nvme_wire::property::{Configuration, offset};
 use nvme_wire::{Cqe, Decoded, IoCommand, Link, NulPadded, Pdu, Role, Sgl, Sqe, Status};
 
@@ -73,7 +73,7 @@ impl Queue {
 
     /// Sends a command; `data` goes by R2T, or in the capsule when the command says so. Gives its identifier.
     pub fn send(&mut self, mut sqe: Sqe, data: &[u8]) -> u16 {
-        self.next_cid += 1;
+        self.next_cid = self.next_cid.wrapping_add(1);
         let cid = self.next_cid;
         sqe.cid = cid.into();
         if matches!(Sgl::parse(&sqe.dptr), Ok(Sgl::InCapsule { .. })) {
@@ -85,17 +85,20 @@ impl Queue {
         cid
     }
 
+    /// Sends the data that is asked for.
+    pub fn answer(&mut self, r2t: &R2t) {
+        let whole = self.writes.remove(&r2t.cid).unwrap();
+        let part = &whole[r2t.r2to as usize..(r2t.r2to + r2t.r2tl) as usize];
+        let h2c = H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: r2t.r2to, datal: r2t.r2tl, last: true };
+        self.send_pdu(&Pdu::H2cData(h2c), part);
+    }
+
     /// The next completion and the data that was read; `None` when the target has closed.
     pub fn wait(&mut self) -> Option<(Cqe, Vec<u8>)> {
         loop {
             let (pdu, data) = self.pdu()?;
             match pdu {
-                Pdu::R2t(r2t) => {
-                    let whole = self.writes[&r2t.cid].clone();
-                    let part = &whole[r2t.r2to as usize..(r2t.r2to + r2t.r2tl) as usize];
-                    let h2c = H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: r2t.r2to, datal: r2t.r2tl, last: true };
-                    self.send_pdu(&Pdu::H2cData(h2c), part);
-                }
+                Pdu::R2t(r2t) => self.answer(&r2t),
                 Pdu::C2hData(c2h) if c2h.success => return Some((Cqe::new(c2h.cid, 0, Status::SUCCESS), data)),
                 Pdu::C2hData(c2h) => {
                     self.reads.insert(c2h.cid, data);

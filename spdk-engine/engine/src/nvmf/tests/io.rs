@@ -90,7 +90,7 @@ fn refusals() {
     assert_eq!(status(IoCommand::Read(range(0, 1)), 0, 512), Status::INVALID_NAMESPACE.with_dnr());
     assert_eq!(status(IoCommand::Flush, u32::MAX, 0), Status::INVALID_NAMESPACE.with_dnr());
     assert_eq!(status(IoCommand::Verify(past_end), 1, 0), Status::LBA_OUT_OF_RANGE);
-    let fused = IoCommand::Compare(range(0, 1)).to_sqe(0, 1, Sgl::transport(512)).with_fuse(Fuse::First);
+    let fused = IoCommand::Compare(range(0, 1)).to_sqe(0, 1, Sgl::transport(512)).with_fuse(Fuse::Reserved);
     assert_eq!(queue.run(fused, &[0; 512]).0.status(), Status::INVALID_FIELD);
     let (_, data) = queue.io(IoCommand::Read(range(0, 1)), 4096, &[]);
     assert_eq!(data, vec![0; 4096], "the rest of a longer transfer is zeroes");

@@ -3,7 +3,7 @@
 use nvme_wire::Status;
 use nvme_wire::command::opcode::io;
 
-use super::super::{Completion, OUTPUT_BYTES_MAX, Session, Target};
+use super::super::{Abort, Completion, OUTPUT_BYTES_MAX, Session, Target};
 use super::host::{Got, Host, LIMITS, command, feed, pool};
 
 fn connect(host: &mut Host, session: &mut Session, flow_control: bool) -> Got {
@@ -82,7 +82,7 @@ fn commands_get_buffers_in_order_of_arrival() {
 }
 
 #[test]
-fn a_starved_command_can_be_aborted_and_an_executing_one_not() {
+fn an_aborted_command_is_answered_at_once_or_after_its_data_and_never_given_out() {
     let mut host = Host::new(0, false, false);
     let mut session = Session::new(LIMITS, pool(1, 1));
     feed(&mut session, &host.ic_req());
@@ -92,12 +92,15 @@ fn a_starved_command_can_be_aborted_and_an_executing_one_not() {
         feed(&mut session, &host.capsule(&command(io::WRITE, cid, 8192), &[]));
     }
     assert_eq!(session.next_command(), None);
-    assert!(!session.abort(1), "its data is on the way");
-    assert!(session.abort(2));
-    assert!(!session.abort(2));
+    assert_eq!([1, 2, 2].map(|cid| session.abort(cid)), [Abort::Condemned, Abort::Condemned, Abort::Unknown]);
     let got = host.collect(&mut session);
     assert!(matches!(&got[..], [Got::R2t(r2t), Got::Response(cqe)]
         if r2t.cid == 1 && cqe.cid.get() == 2 && cqe.status() == Status::ABORTED_BY_REQUEST));
+    feed(&mut session, &host.h2c(1, 1, 0, &[0; 8192], true));
+    assert_eq!(session.next_command(), None);
+    let got = host.collect(&mut session);
+    assert!(matches!(&got[..], [Got::Response(cqe), Got::R2t(r2t)]
+        if r2t.cid == 3 && cqe.cid.get() == 1 && cqe.status() == Status::ABORTED_BY_REQUEST));
 }
 
 #[test]

@@ -1,0 +1,57 @@
+//! The error information page of one controller (Base 2.0, 5.16.1.2), written by all its queues.
+//!
+//! *Invariants.* It keeps the last [`ENTRIES`] failed commands and counts all. Only a failure takes its lock.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use nvme_wire::command::opcode::io;
+use nvme_wire::discovery::trtype;
+use nvme_wire::log::ErrorEntry;
+use nvme_wire::{Sqe, Status};
+
+/// Entries of the page (ELPE is one less).
+const ENTRIES: usize = 128;
+/// In place of where in the command the fault is.
+const NO_PARAMETER: u16 = 0xFFFF;
+
+/// The page; newest first.
+#[derive(Debug, Clone, Default)]
+pub struct ErrorLog(Arc<Mutex<VecDeque<ErrorEntry>>>);
+
+impl ErrorLog {
+    fn entries(&self) -> MutexGuard<'_, VecDeque<ErrorEntry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A command of the queue `sqid` has failed.
+    pub fn note(&self, sqid: u16, sqe: &Sqe, status: Status) {
+        let has_lba = [io::READ, io::WRITE, io::COMPARE, io::VERIFY, io::WRITE_ZEROES, io::COPY].contains(&sqe.opcode);
+        let mut entries = self.entries();
+        let error_count = entries.front().map_or(1, |newest| newest.error_count + 1);
+        entries.truncate(ENTRIES - 1);
+        entries.push_front(ErrorEntry {
+            error_count,
+            sqid,
+            cid: sqe.cid.get(),
+            status_field: status.cqe_field(),
+            parameter: NO_PARAMETER,
+            lba: if sqid != 0 && has_lba { sqe.cdw10_11() } else { 0 },
+            nsid: sqe.nsid.get(),
+            trtype: trtype::TCP,
+            ..ErrorEntry::default()
+        });
+    }
+
+    /// Failures so far.
+    pub fn count(&self) -> u64 {
+        self.entries().front().map_or(0, |newest| newest.error_count)
+    }
+
+    /// The whole page.
+    pub fn page(&self) -> Vec<u8> {
+        let mut page: Vec<u8> = self.entries().iter().flat_map(ErrorEntry::encode).collect();
+        page.resize(ENTRIES * ErrorEntry::SIZE, 0);
+        page
+    }
+}
