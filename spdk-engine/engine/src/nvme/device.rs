@@ -1,6 +1,7 @@
 //! The `nvme` block device: one namespace of an attached controller.
 //!
-//! *What it is.* [`NvmeBdev`] is the description; a channel is a user of the core's [`PathQueue`].
+//! *What it is.* [`NvmeBdev`] is the description; a channel is a [`Router`] over its paths or, for a caller that replays by
+//! itself, a user of the core's [`PathQueue`] to its only one.
 //!
 //! *Invariants.* A namespace keeps its device as long as it is the same medium (identifier and format); its size may
 //! change. Flush goes to the controller whenever there is a volatile write cache, whatever SPDK's `enable_flush` says:
@@ -9,32 +10,34 @@
 
 use std::any::Any;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use nvme_wire::Status;
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
 use super::host::{NamespaceInfo, NsLimits};
+use super::multipath::policy_in;
+use super::policy::Rank;
 use super::queue::PathQueue;
-use super::shared::Shared;
-use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes, PathWatcher};
-use crate::reactor::Core;
+use super::router::{Route, Router, Routes, SharedRoutes};
+use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes, PathWatcher};
+use crate::nvmf::ana::state_name;
+use crate::reactor::{Core, CoreId};
 
 /// A namespace as a block device.
 #[derive(Debug)]
 pub struct NvmeBdev {
-    shared: Arc<Shared>,
+    routes: SharedRoutes,
     info: BdevInfo,
-    namespace: NamespaceInfo,
+    home: Option<CoreId>,
     num_blocks: AtomicU64,
 }
 
 impl NvmeBdev {
-    /// The device of a namespace, known here by `uuid`.
+    /// The device of a namespace, known here by `uuid`; with a `home`, only that core has a queue.
     #[must_use]
-    pub fn new(shared: Arc<Shared>, namespace: NamespaceInfo, uuid: Uuid, write_cache: bool) -> Self {
+    pub fn new(routes: Routes, uuid: Uuid, write_cache: bool, home: Option<CoreId>) -> Self {
+        let Route { shared, namespace } = &routes.list[0];
         let info = BdevInfo {
             name: format!("{}n{}", shared.name, namespace.nsid),
             product_name: "NVMe disk",
@@ -57,7 +60,7 @@ impl NvmeBdev {
             write_cache,
         };
         let num_blocks = AtomicU64::new(namespace.blocks);
-        Self { shared, info, namespace, num_blocks }
+        Self { routes: SharedRoutes::new(routes), info, home, num_blocks }
     }
 
     /// The device's name.
@@ -66,21 +69,48 @@ impl NvmeBdev {
         &self.info.name
     }
 
-    /// The namespace as it was when the device was made.
+    /// Its paths.
     #[must_use]
-    pub fn namespace(&self) -> &NamespaceInfo {
-        &self.namespace
+    pub fn routes(&self) -> &SharedRoutes {
+        &self.routes
     }
 
-    /// The controller.
+    /// The namespace as the controller `id` has told of it, if that is a path.
     #[must_use]
-    pub fn shared(&self) -> &Arc<Shared> {
-        &self.shared
+    pub fn namespace_at(&self, id: u64) -> Option<NamespaceInfo> {
+        self.routes.get().list.iter().find(|route| route.shared.id == id).map(|route| route.namespace.clone())
     }
 
-    /// Takes up another size; true when it is one.
-    pub fn resize(&self, blocks: u64) -> bool {
-        self.num_blocks.swap(blocks, Ordering::Relaxed) != blocks
+    /// Takes another path; false when that leads elsewhere, or would need flushes that the device does not pass on.
+    pub fn join(&self, core: &Core, route: Route, write_cache: bool) -> bool {
+        let fits = self.routes.get().list[0].namespace.is_shared_with(&route.namespace);
+        let joins = fits && (self.info.write_cache || !write_cache);
+        if joins {
+            self.routes.change(core, |routes| routes.list.push(route));
+        }
+        joins
+    }
+
+    /// Gives up the path by the controller `id`; false when it is the last, with which the device itself has to go.
+    pub fn leave(&self, core: &Core, id: u64) -> bool {
+        let has_others = self.routes.get().list.iter().any(|route| route.shared.id != id);
+        if has_others {
+            self.routes.change(core, |routes| routes.list.retain(|route| route.shared.id != id));
+        }
+        has_others
+    }
+
+    /// Takes up what the controller `id` says now; true when the size has changed.
+    pub fn update(&self, core: &Core, id: u64, now: &NamespaceInfo) -> bool {
+        let mut counts = false;
+        self.routes.change(core, |routes| {
+            for route in routes.list.iter_mut().filter(|route| route.shared.id == id) {
+                route.namespace.ana_state = now.ana_state;
+                // A target that does not serve the namespace may not have heard that it has grown.
+                counts = !routes.is_multi || route.rank() != Rank::Unusable;
+            }
+        });
+        counts && self.num_blocks.swap(now.blocks, Ordering::Relaxed) != now.blocks
     }
 }
 
@@ -94,25 +124,37 @@ impl Bdev for NvmeBdev {
     }
 
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
-        let (queue, user) = PathQueue::acquire(core, &self.shared);
-        let (nsid, limits) = (self.namespace.nsid, self.namespace.limits);
-        Ok(Rc::new(NvmeChannel { queue, user, nsid, limits, core: core.clone() }))
+        let Route { shared, namespace } = self.routes.get().list[0].clone();
+        if !shared.no_replay {
+            return Ok(Router::open(core, &self.routes));
+        }
+        let (queue, user) = PathQueue::acquire(core, &shared);
+        Ok(Rc::new(NvmeChannel { queue, user, nsid: namespace.nsid, limits: namespace.limits, core: core.clone() }))
+    }
+
+    fn home(&self) -> Option<CoreId> {
+        self.home
     }
 
     /// A controller without replay is a member of a mirror: it holds what the mirror's guest wrote.
     fn holds_guest_data(&self) -> bool {
-        self.shared.no_replay
+        self.routes.get().list[0].shared.no_replay
     }
 
     fn driver_specific(&self) -> Value {
-        let mut path: Map<String, Value> = self.shared.facts();
-        let mut ns_data = json!({ "id": self.namespace.nsid });
-        if let Some(state) = self.namespace.ana_state {
-            ns_data["ana_state"] = json!(state);
-        }
-        ns_data["can_share"] = json!(self.namespace.shared);
-        path.insert("ns_data".into(), ns_data);
-        json!({ "nvme": [path], "mp_policy": "active_passive" })
+        let path = |Route { shared, namespace }: &Route| {
+            let mut path: Map<String, Value> = shared.facts();
+            let mut ns_data = json!({ "id": namespace.nsid });
+            if let Some(state) = namespace.ana_state {
+                ns_data["ana_state"] = json!(state_name(state));
+            }
+            ns_data["can_share"] = json!(namespace.shared);
+            path.insert("ns_data".into(), ns_data);
+            path
+        };
+        let routes = self.routes.get().clone();
+        let paths: Vec<_> = routes.list.iter().map(path).collect();
+        policy_in(json!({ "nvme": paths, "mp_policy": routes.policy.policy }), routes.policy)
     }
 
     /// None: the controller's entry makes it again.
@@ -135,10 +177,7 @@ struct NvmeChannel {
 
 impl Channel for NvmeChannel {
     fn submit(&self, core: &Core, io: Io) {
-        if io.op == IoOp::Hash && self.limits.hash == 0 {
-            return core.complete(io, Status::INVALID_OPCODE.with_dnr());
-        }
-        self.queue.submit(core, self.nsid, self.limits, io);
+        self.queue.submit(core, self.nsid, self.limits, io, None);
     }
 
     fn watch_path(&self, _core: &Core, watcher: PathWatcher) {

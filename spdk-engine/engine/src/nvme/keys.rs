@@ -4,7 +4,7 @@
 //! Keys of DH-HMAC-CHAP are proven at once on the admin queue, if there is one.
 //!
 //! *When things fail.* If that proof fails the former keys are put back: the controller ends the session, and the next one is made
-//! with them.
+//! with them. Of several paths, those before it keep the new keys, and those after it are not tried.
 
 use std::rc::Rc;
 
@@ -40,8 +40,9 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_nvme_set_keys", When::Runtime, |app, p| async move { set_keys(&app, decode(p, decode_failed)?).await });
     m.add("addax_nvme_set_psk", When::Runtime, |app, p| async move {
         let SetPsk { name, psk } = decode(p, decode_failed)?;
-        let params = &attached(&app, &name)?.params;
-        params.keys.set_psk(keyring::psk(&app, (&params.hostnqn, &params.subnqn), psk.as_deref())?);
+        for params in attached(&app, &name)?.iter().map(|ctrl| &ctrl.params) {
+            params.keys.set_psk(keyring::psk(&app, (&params.hostnqn, &params.subnqn), psk.as_deref())?);
+        }
         Ok(json!(true))
     });
 }
@@ -61,25 +62,31 @@ fn terms(app: &App, between: (&str, &str), names: &KeyNames) -> Result<Option<Te
     keyring::dhchap_terms(app, between, (names.dhchap_key.as_deref(), names.dhchap_ctrlr_key.as_deref()), algorithms)
 }
 
-fn attached(app: &App, name: &str) -> Result<Rc<Ctrl>, RpcError> {
-    Controllers::of(app.core())
-        .find(name)
-        .filter(|ctrl| ctrl.is_attached())
-        .ok_or_else(|| RpcError::errno(libc::ENODEV))
+fn attached(app: &App, name: &str) -> Result<Vec<Rc<Ctrl>>, RpcError> {
+    let mut paths = Controllers::of(app.core()).paths(name);
+    paths.retain(|ctrl| ctrl.is_attached());
+    if paths.is_empty() { Err(RpcError::errno(libc::ENODEV)) } else { Ok(paths) }
 }
 
 async fn set_keys(app: &App, SetKeys { name, dhchap_key, dhchap_ctrlr_key }: SetKeys) -> RpcResult {
-    let ctrl = attached(app, &name)?;
+    let names = KeyNames { dhchap_key, dhchap_ctrlr_key };
+    for ctrl in attached(app, &name)? {
+        set_keys_of(app, &ctrl, names.clone()).await?;
+    }
+    Ok(json!(true))
+}
+
+async fn set_keys_of(app: &App, ctrl: &Ctrl, names: KeyNames) -> Result<(), RpcError> {
     // A queue has one transaction at a time.
     if ctrl.controller().is_some_and(|controller| controller.is_authenticating()) {
         return Err(RpcError::errno(libc::EBUSY));
     }
-    let (params, names) = (&ctrl.params, KeyNames { dhchap_key, dhchap_ctrlr_key });
+    let params = &ctrl.params;
     let terms = terms(app, (&params.hostnqn, &params.subnqn), &names)?;
     let (former_names, former_terms) = params.keys.set(names, terms);
-    let Some(controller) = ctrl.controller().filter(|_| ctrl.state() == State::Enabled) else { return Ok(json!(true)) };
-    let Err(error) = controller.authenticate(app.core()).await else { return Ok(json!(true)) };
-    tracing::warn!(controller = name, %error, "new keys are not taken");
+    let Some(controller) = ctrl.controller().filter(|_| ctrl.state() == State::Enabled) else { return Ok(()) };
+    let Err(error) = controller.authenticate(app.core()).await else { return Ok(()) };
+    tracing::warn!(controller = ctrl.shared.name, %error, "new keys are not taken");
     params.keys.set(former_names, former_terms);
     Err(RpcError::errno(if matches!(error, HostError::Authentication(_)) { libc::EACCES } else { libc::EIO }))
 }

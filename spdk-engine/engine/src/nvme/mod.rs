@@ -5,6 +5,7 @@
 //! | [`host`] | the initiator proper: connections, controllers, queues | any |
 //! | [`ctrl`], [`scan`] | an attached controller, its sessions and its namespaces | control |
 //! | [`queue`], [`task`] | its I/O queue on a core, and the I/O on it | data |
+//! | [`router`], [`policy`], `multipath` | several paths to one namespace: who takes an I/O, and the methods for that | both |
 //! | [`device`], [`shared`] | the block device; what all cores know of a controller | both |
 //! | [`options`], [`rpc`], `keys` | options, `bdev_nvme_*` methods, saved configuration | control |
 //!
@@ -18,8 +19,11 @@ pub mod ctrl;
 pub mod device;
 pub mod host;
 mod keys;
+mod multipath;
 pub mod options;
+pub mod policy;
 pub mod queue;
+pub mod router;
 pub mod rpc;
 pub mod scan;
 pub mod shared;
@@ -32,5 +36,6 @@ use crate::rpc::Methods;
 /// Adds this module's methods.
 pub fn register(methods: &mut Methods) {
     rpc::register(methods);
+    multipath::register(methods);
     keys::register(methods);
 }

@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::policy::Policy;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::rpc::RpcError;
 
@@ -52,10 +53,11 @@ pub struct Options {
     pub tcp_connect_timeout_ms: u32,
     pub enable_flush: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub multipath_opts: Option<Value>,
+    pub multipath_opts: Option<Policy>,
 }
 
-/// What SPDK does when a command takes too long. Here a connection that does not answer is always given up.
+/// What is done when an I/O command takes too long. With `abort` it gets an Abort and its deadline once more; then, and at once with
+/// the others, the session is given up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TimeoutAction {
@@ -219,7 +221,7 @@ pub struct Attach {
     pub dhchap_ctrlr_key: Option<String>,
     #[serde(default)]
     pub allow_unrecognized_csi: bool,
-    pub multipath_opts: Option<Value>,
+    pub multipath_opts: Option<Policy>,
     #[serde(default)]
     pub disable_sq_flow_control: bool,
     /// I/O that a lost connection leaves open fails at once with a path error, and so does new I/O until the next
@@ -242,7 +244,7 @@ fn max_bdevs() -> u32 {
 }
 
 /// What to do with a second path to the same subsystem.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Multipath {
     Failover,
@@ -292,6 +294,9 @@ impl Attach {
             if let Some(text) = text {
                 config[name] = json!(text);
             }
+        }
+        if self.multipath != Multipath::default() {
+            config["multipath"] = json!(self.multipath);
         }
         if self.addax_no_replay {
             config["addax_no_replay"] = json!(true);

@@ -9,7 +9,7 @@
 //! error. I/O goes out in the order of its arrival. Watchers hear only of losses that I/O has heard of: of
 //! [`PathState::Down`] after all I/O was completed with a path error, then of [`PathState::Up`] when a new session
 //! serves the channel. Neither the first session nor one that takes over held I/O is news: whoever replays at `Up` would
-//! do twice what is under way already.
+//! do twice what is under way already. I/O of a device with several paths goes back to its [`super::router`] instead.
 //!
 //! *When things fail.* A lost connection is reported to the control core, which ends the whole session: see there. Where
 //! the caller replays, it waits for no deadline of seconds when the other side hangs: as soon as I/O makes no progress for
@@ -25,6 +25,7 @@ use slab::Slab;
 
 use super::ctrl;
 use super::host::{Conn, HostError, Loss, NsLimits, Owner, QueueSpec, open_queue};
+use super::router::Trip;
 use super::shared::Shared;
 use super::task::Task;
 use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus, PathState, PathWatcher};
@@ -178,8 +179,41 @@ impl PathQueue {
         self.watchers.borrow_mut().push((user, watcher));
     }
 
+    /// Whether a session serves it.
+    #[must_use]
+    pub fn is_up(&self) -> bool {
+        self.state.get() == State::Up
+    }
+
+    /// Whether a session is being tried for.
+    #[must_use]
+    pub fn is_expected(&self) -> bool {
+        matches!(self.state.get(), State::Connecting | State::Down)
+    }
+
+    /// I/Os that it has.
+    #[must_use]
+    pub fn load(&self) -> usize {
+        self.tasks.borrow().len()
+    }
+
+    /// Without a session: gives the I/O back that another path may take, in the order of arrival.
+    pub fn hand_back(self: &Rc<Self>, core: &Core) {
+        let mut tasks = self.tasks.borrow_mut();
+        let keys: Vec<usize> = tasks.iter().filter(|(_, task)| task.has_detours()).map(|(key, _)| key).collect();
+        let mut leaving: Vec<Task> = keys.into_iter().map(|key| tasks.remove(key)).collect();
+        self.waiting.borrow_mut().retain(|key| tasks.contains(*key));
+        drop(tasks);
+        leaving.sort_unstable_by_key(|task| task.sequence);
+        leaving.into_iter().filter_map(|task| Some((task.trip?, task.io))).for_each(|(trip, io)| trip.lost(io));
+        self.leave_if_unused(core);
+    }
+
     /// Takes an I/O.
-    pub fn submit(self: &Rc<Self>, core: &Core, nsid: u32, limits: NsLimits, io: Io) {
+    pub fn submit(self: &Rc<Self>, core: &Core, nsid: u32, limits: NsLimits, io: Io, trip: Option<Trip>) {
+        if io.op == IoOp::Hash && limits.hash == 0 {
+            return core.complete(io, Status::INVALID_OPCODE.with_dnr());
+        }
         match self.state.get() {
             State::Failed => return core.complete(io, NO_PATH),
             State::Down if self.shared.no_replay => return core.complete(io, NO_PATH),
@@ -194,7 +228,8 @@ impl PathQueue {
         let sequence = self.sequence.get() + 1;
         self.sequence.set(sequence);
         let retries = if self.shared.no_replay { 0 } else { self.shared.retries };
-        let task = Task::new(io, nsid, limits, retries, sequence);
+        let mut task = Task::new(io, nsid, limits, retries, sequence);
+        task.trip = trip;
         let key = self.tasks.borrow_mut().insert(task);
         self.waiting.borrow_mut().push_back(key);
         self.drain(core);
@@ -270,13 +305,16 @@ impl PathQueue {
         let retry = {
             let tasks = self.tasks.borrow();
             let Some(task) = tasks.get(key) else { return };
-            task.retries != 0 && is_passing(status)
+            task.retries != 0 && is_passing(status) && !(status.is_path_error() && task.has_detours())
         };
         if retry {
             return self.park(core, key, status);
         }
         let task = self.tasks.borrow_mut().remove(key);
-        core.complete(task.io, status);
+        match task.trip.filter(|trip| status.is_path_error() && !status.dnr() && trip.has_detours()) {
+            Some(trip) => trip.refused(task.io, self.shared.id, status),
+            None => core.complete(task.io, status),
+        }
         self.leave_if_unused(core);
     }
 
@@ -336,6 +374,9 @@ impl PathQueue {
         }
         self.close_conn(core);
         self.state.set(if why == Down::Failed { State::Failed } else { State::Down });
+        if !self.shared.no_replay {
+            self.hand_back(core);
+        }
         if why != Down::Failed && !self.shared.no_replay {
             return self.rewind_all();
         }
@@ -385,6 +426,7 @@ impl IoSink for Marker {
 struct SessionOwner {
     queue: Weak<PathQueue>,
     session: u64,
+    qid: u16,
 }
 
 impl Owner for SessionOwner {
@@ -414,6 +456,22 @@ impl Owner for SessionOwner {
         queue.lose(core, Down::Reconnecting);
         core.post(CONTROL, move |core| ctrl::lost(core, id, session, &text));
     }
+
+    fn grace(&self) -> Option<Nanos> {
+        self.queue.upgrade().filter(|queue| queue.shared.aborts).map(|queue| queue.io_ns.get())
+    }
+
+    fn overdue(self: Rc<Self>, core: &Core, cids: Vec<u16>) {
+        let Some(queue) = self.queue.upgrade() else { return };
+        let Some(conn) = queue.conn.borrow().clone() else { return };
+        let (id, session, qid, there) = (queue.shared.id, self.session, self.qid, core.clone());
+        core.spawn(async move {
+            // Looked at one by one, when it is their turn: an identifier is used again.
+            for cid in cids.into_iter().filter(|cid| conn.is_overdue(*cid)) {
+                there.call_async(CONTROL, move |core| ctrl::abort(core.clone(), id, session, (qid, cid))).await;
+            }
+        });
+    }
 }
 
 /// From the control core: connects this core's queue over a fresh socket.
@@ -437,7 +495,7 @@ pub async fn connect(
         // A core whose last channel closed meanwhile wants no queue any more: no reason to end everybody's session.
         return Queues::find(&core, id, instance).map_or(Ok(()), |_| Err(gone));
     }
-    conn.set_owner(Rc::new(SessionOwner { queue: Rc::downgrade(&queue), session }));
+    conn.set_owner(Rc::new(SessionOwner { queue: Rc::downgrade(&queue), session, qid: spec.qid }));
     if !conn.is_open() {
         return Err(gone);
     }
@@ -456,10 +514,10 @@ pub fn down(core: &Core, id: u64, instance: u64, why: Down) {
     }
 }
 
-/// Whether this core's queue is connected, and the I/O that it has.
+/// Whether this core's queue is connected, if it has one.
 #[must_use]
-pub fn describe(core: &Core, id: u64) -> Option<(bool, usize)> {
+pub fn is_connected(core: &Core, id: u64) -> Option<bool> {
     let queues = core.local(Queues::default);
     let by_id = queues.by_id.borrow();
-    by_id.get(&id).map(|q| (q.state.get() == State::Up, q.tasks.borrow().len()))
+    by_id.get(&id).map(|queue| queue.is_up())
 }

@@ -3,17 +3,16 @@
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 
+use futures::future::join_all;
 use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::ctrl::{Controllers, Ctrl, Plan, State};
-use super::host::ControllerParams;
-use super::options::{Attach, Multipath, Options};
-use super::queue;
+use super::host::{ControllerParams, HostError};
+use super::options::{Attach, Multipath, Options, TimeoutAction};
 use crate::app::App;
-use crate::bdev::Bdev;
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
@@ -32,15 +31,19 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_nvme_get_controllers", When::Runtime, |app, p| async move { get_controllers(&app, p) });
     m.add("bdev_nvme_detach_controller", When::Runtime, |app, p| async move { detach(&app, p).await });
     m.add("bdev_nvme_reset_controller", When::Runtime, |app, p| async move { reset(&app, p).await });
-    m.add("bdev_nvme_get_io_paths", When::Runtime, |app, p| async move { get_io_paths(&app, p).await });
     m.add_config("bdev", |app| {
         let table = Controllers::of(app.core());
         let options = serde_json::to_value(&*table.options.borrow()).unwrap_or_default();
         let mut entries = vec![("bdev_nvme_set_options".to_owned(), options)];
-        for ctrl in table.by_name.borrow().values().filter(|c| c.is_attached()) {
-            let params = ctrl.params.keys.saved_in(ctrl.attach.to_config(ctrl.timeouts));
-            entries.push(("bdev_nvme_attach_controller".to_owned(), params));
+        for ctrl in table.all().iter().filter(|c| c.is_attached()) {
+            for address in ctrl.addresses() {
+                let (traddr, trsvcid) = (address.ip().to_string(), Some(address.port().to_string()));
+                let params = Attach { traddr, trsvcid, ..ctrl.attach.clone() }.to_config(ctrl.timeouts);
+                let params = ctrl.params.keys.saved_in(params);
+                entries.push(("bdev_nvme_attach_controller".to_owned(), params));
+            }
         }
+        entries.extend(super::multipath::saved(&table));
         entries
     });
 }
@@ -146,7 +149,7 @@ fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
         keys: super::keys::of_attach(app, &request, (&hostnqn, &subnqn))?,
         address,
         from,
-        subnqn: subnqn.clone(),
+        subnqn,
         hostnqn,
         hostid,
         header_digest: request.hdgst,
@@ -160,36 +163,45 @@ fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
         admin_ns: options.admin_ns(),
         io_ns: options.io_ns(),
     };
-    let trid = json!({ "trtype": "TCP", "adrfam": if address.is_ipv4() { "IPv4" } else { "IPv6" },
-        "traddr": address.ip().to_string(), "trsvcid": address.port().to_string(), "subnqn": subnqn });
+    let aborts = options.action_on_timeout == TimeoutAction::Abort && !request.addax_no_replay;
     let (retries, generate_uuids) = (options.bdev_retry_count, options.generate_uuids);
-    Ok(Plan { attach: request, params, timeouts, trid, retries, generate_uuids })
+    Ok(Plan { attach: request, params, timeouts, retries, aborts, generate_uuids })
 }
 
-/// Why a second attach under a name is refused.
-fn refuse_second(existing: &Ctrl, plan: &Plan) -> RpcError {
+/// Whether a controller can have another path beside it.
+fn check_beside(existing: &Ctrl, plan: &Plan) -> Result<(), RpcError> {
     let name = &plan.attach.name;
-    let already = |text: String| RpcError::new(-i64::from(libc::EALREADY), text);
+    let already = |text: String| Err(RpcError::new(-i64::from(libc::EALREADY), text));
+    let differs =
+        |what, value: &str| Err(invalid(format!("A controller named {name} already exists, but {what} ({value})")));
     if plan.attach.multipath == Multipath::Disable {
         return already(format!("A controller named {name} already exists and multipath is disabled"));
     }
     if existing.params.subnqn != plan.params.subnqn {
-        return invalid(format!(
-            "A controller named {name} already exists, but uses a different subnqn ({})",
-            existing.params.subnqn
-        ));
+        return differs("uses a different subnqn", &existing.params.subnqn);
     }
     if existing.params.hostnqn != plan.params.hostnqn {
-        return invalid(format!(
-            "A controller named {name} already exists, but uses a different hostnqn ({})",
-            existing.params.hostnqn
-        ));
+        return differs("uses a different hostnqn", &existing.params.hostnqn);
     }
-    if existing.params.address == plan.params.address {
+    let is_multipath = |attach: &Attach| attach.multipath == Multipath::Multipath;
+    let same_source = existing.params.from == plan.params.from;
+    if existing.addresses().contains(&plan.params.address) && (same_source || !is_multipath(&plan.attach)) {
         return already(format!("A controller named {name} already exists with the specified network path"));
     }
-    tracing::warn!(controller = name, "a second path to a controller is not supported");
-    RpcError::errno(libc::ENOTSUP)
+    if existing.attach.addax_no_replay || plan.attach.addax_no_replay {
+        return differs("there is only one path without replay", "addax_no_replay");
+    }
+    if is_multipath(&existing.attach) != is_multipath(&plan.attach) {
+        return differs("all its paths need the same mode", "multipath or failover");
+    }
+    let keys = |params: &ControllerParams| params.keys.saved_in(json!({}));
+    if !is_multipath(&plan.attach) && keys(&existing.params) != keys(&plan.params) {
+        return differs("all its addresses need the same keys", "psk, dhchap_key, dhchap_ctrlr_key");
+    }
+    if existing.state() == State::Deleting && !is_multipath(&plan.attach) {
+        return Err(RpcError::errno(libc::EBUSY));
+    }
+    Ok(())
 }
 
 async fn attach(app: &App, params: Option<Value>) -> RpcResult {
@@ -198,11 +210,15 @@ async fn attach(app: &App, params: Option<Value>) -> RpcResult {
         return Err(invalid("name \"\": at least one character is needed".to_owned()));
     }
     let plan = plan(app, request)?;
-    if let Some(existing) = Controllers::of(app.core()).find(&plan.attach.name) {
-        return Err(refuse_second(&existing, &plan));
-    }
     let name = plan.attach.name.clone();
-    match Ctrl::attach(app, plan).await {
+    let existing = Controllers::of(app.core()).paths(&name);
+    existing.iter().try_for_each(|existing| check_beside(existing, &plan))?;
+    let attached: Result<_, HostError> = match existing.first().filter(|_| plan.attach.multipath == Multipath::Failover)
+    {
+        Some(ctrl) => ctrl.add_address(plan.params.address).await.map(|()| Rc::clone(ctrl)),
+        None => Ctrl::attach(app, plan).await,
+    };
+    match attached {
         Ok(ctrl) => {
             // What is not examined by itself need not wait for what is.
             if !ctrl.attach.addax_no_replay {
@@ -227,20 +243,22 @@ fn get_controllers(app: &App, params: Option<Value>) -> RpcResult {
     let request: Get = decode(params, decode_failed)?;
     let table = Controllers::of(app.core());
     if let Some(name) = &request.name
-        && table.find(name).is_none()
+        && table.paths(name).is_empty()
     {
         return Err(invalid(format!("Controller {name} does not exist")));
     }
     let by_name = table.by_name.borrow();
     let wanted = by_name.iter().filter(|(n, _)| request.name.as_ref().is_none_or(|name| name == *n));
-    Ok(wanted.map(|(name, ctrl)| json!({ "name": name, "ctrlrs": [describe(ctrl)] })).collect())
+    let ctrlrs = |paths: &[Rc<Ctrl>]| paths.iter().map(|ctrl| describe(ctrl)).collect::<Vec<_>>();
+    Ok(wanted.map(|(name, paths)| json!({ "name": name, "ctrlrs": ctrlrs(paths) })).collect())
 }
 
 fn describe(ctrl: &Ctrl) -> Value {
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    json!({
+    let trids: Vec<Value> = ctrl.addresses().into_iter().map(|address| ctrl.trid(address)).collect();
+    let mut described = json!({
         "state": ctrl.state().word(),
-        "trid": ctrl.trid,
+        "trid": trids[0],
         "cntlid": ctrl.cntlid().unwrap_or_default(),
         "host": {
             "nqn": ctrl.params.hostnqn,
@@ -248,7 +266,11 @@ fn describe(ctrl: &Ctrl) -> Value {
             "svcid": text(&ctrl.attach.hostsvcid),
             "no_shn_notification": false,
         },
-    })
+    });
+    if trids.len() > 1 {
+        described["alternate_trids"] = json!(trids[1..]);
+    }
+    described
 }
 
 #[derive(Deserialize)]
@@ -265,10 +287,11 @@ struct Detach {
 }
 
 impl Detach {
-    /// Whether the members that are given are those of the controller.
-    fn names(&self, ctrl: &Ctrl) -> bool {
+    /// Whether the members that are given are those of the controller at that address.
+    fn names(&self, ctrl: &Ctrl, address: SocketAddr) -> bool {
+        let trid = ctrl.trid(address);
         let same = |given: &Option<String>, has: &str| given.as_ref().is_none_or(|g| g.eq_ignore_ascii_case(has));
-        let member = |name: &str| ctrl.trid[name].as_str().unwrap_or_default().to_owned();
+        let member = |name: &str| trid[name].as_str().unwrap_or_default().to_owned();
         same(&self.trtype, "TCP")
             && same(&self.adrfam, &member("adrfam"))
             && same(&self.traddr, &member("traddr"))
@@ -281,12 +304,17 @@ impl Detach {
 
 async fn detach(app: &App, params: Option<Value>) -> RpcResult {
     let request: Detach = decode(params, decode_failed)?;
-    let found = Controllers::of(app.core()).find(&request.name).filter(|c| c.state() != State::Deleting);
-    let ctrl = found.ok_or_else(|| RpcError::errno(libc::ENODEV))?;
-    if !request.names(&ctrl) {
+    let mut paths = Controllers::of(app.core()).paths(&request.name);
+    paths.retain(|ctrl| ctrl.state() != State::Deleting);
+    if paths.is_empty() {
+        return Err(RpcError::errno(libc::ENODEV));
+    }
+    let named = |ctrl: &Ctrl| ctrl.addresses().into_iter().filter(|at| request.names(ctrl, *at)).collect::<Vec<_>>();
+    let gone: Vec<_> = paths.iter().map(|ctrl| (ctrl, named(ctrl))).filter(|(_, at)| !at.is_empty()).collect();
+    if gone.is_empty() {
         return Err(RpcError::errno(libc::ENXIO));
     }
-    ctrl.detach().await;
+    join_all(gone.iter().map(|(ctrl, addresses)| ctrl.detach_from(addresses))).await;
     Ok(json!(true))
 }
 
@@ -299,36 +327,15 @@ struct Reset {
 
 async fn reset(app: &App, params: Option<Value>) -> RpcResult {
     let request: Reset = decode(params, decode_failed)?;
-    let ctrl = Controllers::of(app.core()).find(&request.name);
-    let ctrl = ctrl.filter(|c| request.cntlid.is_none_or(|id| c.cntlid() == Some(id)));
-    let ctrl = ctrl.ok_or_else(|| RpcError::errno(libc::ENODEV))?;
-    if ctrl.reset().await { Ok(json!(true)) } else { Err(RpcError::errno(libc::EIO)) }
-}
-
-async fn get_io_paths(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Get = decode(params, decode_failed)?;
-    let core = app.core();
-    let ctrls: Vec<Rc<Ctrl>> = Controllers::of(core).by_name.borrow().values().cloned().collect();
-    let mut groups = Vec::new();
-    for peer in core.peers().iter() {
-        let mut paths = Vec::new();
-        for ctrl in ctrls.iter().filter(|c| c.cores().contains(&peer.id)) {
-            let id = ctrl.shared.id;
-            let found = core.call(peer.id, move |core| queue::describe(core, id)).await.flatten();
-            let Some((connected, _)) = found else { continue };
-            for device in ctrl.bdevs.borrow().values() {
-                let bdev_name = device.info().name;
-                if request.name.as_ref().is_none_or(|name| *name == bdev_name) {
-                    let transport = json!({ "trtype": "TCP", "traddr": ctrl.trid["traddr"],
-                        "trsvcid": ctrl.trid["trsvcid"], "adrfam": ctrl.trid["adrfam"] });
-                    paths.push(json!({ "bdev_name": bdev_name, "cntlid": ctrl.cntlid().unwrap_or_default(),
-                        "current": true, "connected": connected, "accessible": connected, "transport": transport }));
-                }
-            }
-        }
-        if !paths.is_empty() {
-            groups.push(json!({ "thread": format!("reactor_{}", peer.id.0), "io_paths": paths }));
-        }
+    let mut paths = Controllers::of(app.core()).paths(&request.name);
+    paths.retain(|ctrl| request.cntlid.is_none_or(|id| ctrl.cntlid() == Some(id)));
+    if paths.is_empty() {
+        return Err(RpcError::errno(libc::ENODEV));
     }
-    Ok(json!({ "poll_groups": groups }))
+    // One after the other, so that the others serve meanwhile.
+    let mut all = true;
+    for ctrl in paths {
+        all &= ctrl.reset().await;
+    }
+    if all { Ok(json!(true)) } else { Err(RpcError::errno(libc::EIO)) }
 }

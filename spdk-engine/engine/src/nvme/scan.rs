@@ -1,6 +1,6 @@
 //! The namespaces of an attached controller and their devices.
 //!
-//! *Invariants.* A namespace has at most one device. A namespace that is another medium than before (identifier or
+//! *Invariants.* A namespace has at most one device, which the controllers of one name share. A namespace that is another medium than before (identifier or
 //! format) gets a new device; one that only changed its size keeps its own. Scans of one controller run one at a time,
 //! and a change that is told during a scan causes another.
 //!
@@ -13,17 +13,23 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::ctrl::{Ctrl, State};
+use super::ctrl::{Controllers, Ctrl, State};
 use super::device::NvmeBdev;
 use super::host::{Controller, HostError, NamespaceInfo};
+use super::router::{Route, Routes};
+use crate::reactor::CoreId;
+use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
+/// The least time for which I/O waits for an ANA state that serves it: the usual ANATT.
+const TRANSITION_NS: Nanos = 10 * NANOS_PER_S;
 /// Namespace of derived identifiers.
 const DERIVED: Uuid = Uuid::from_u128(0x6a1f_7f0c_8d0b_4a55_9b1e_3f5d_2c70_9e41);
 
 impl Ctrl {
     /// Scans because the controller said that something has changed.
     pub(super) async fn scan_after_event(self: &Rc<Self>) {
-        let controller = self.controller().filter(|_| self.state.get() == State::Enabled);
+        // Also while a new session connects its queues: its own scan is over by then.
+        let controller = self.controller().filter(|_| self.state.get() != State::Deleting);
         let Some(controller) = controller else { return };
         if let Err(error) = self.scan(&controller).await {
             // A lost connection is told of elsewhere; other failures leave what there was.
@@ -51,14 +57,16 @@ impl Ctrl {
     fn apply(self: &Rc<Self>, controller: &Rc<Controller>, found: Vec<NamespaceInfo>) {
         let present: Vec<(u32, Arc<NvmeBdev>)> =
             self.bdevs.borrow().iter().map(|(nsid, device)| (*nsid, Arc::clone(device))).collect();
+        let id = self.shared.id;
         for (nsid, device) in present {
             match found.iter().find(|info| info.nsid == nsid) {
-                Some(info) if info.is_same_medium(device.namespace()) => {
-                    if device.resize(info.blocks) {
+                Some(info) if device.namespace_at(id).is_some_and(|known| info.is_same_medium(&known)) => {
+                    if device.update(self.core(), id, info) {
                         tracing::info!(bdev = device.name(), blocks = info.blocks, "resized");
                         self.app().registry().resized(device.name());
                     }
                 }
+                _ if device.leave(self.core(), id) => drop(self.bdevs.borrow_mut().remove(&nsid)),
                 other => self.replace(controller, nsid, &device, other.cloned()),
             }
         }
@@ -95,13 +103,29 @@ impl Ctrl {
         });
     }
 
+    /// With fewer queues than cores, one core has the queue and does the I/O of all. A mirror has a home of its own.
+    fn home(&self, controller: &Controller) -> Option<CoreId> {
+        let cores = self.core().data_cores();
+        let is_short = !self.shared.no_replay && controller.io_queues() as usize <= cores.len();
+        is_short.then(|| cores[self.shared.id as usize % cores.len()])
+    }
+
     fn add(&self, controller: &Controller, info: NamespaceInfo) {
         let count = self.bdevs.borrow().len();
         if count >= self.attach.max_bdevs as usize {
             tracing::warn!(controller = self.shared.name, nsid = info.nsid, "more namespaces than max_bdevs");
             return;
         }
-        let nsid = info.nsid;
+        let (nsid, write_cache) = (info.nsid, controller.data().has_write_cache());
+        let route = Route { shared: Arc::clone(&self.shared), namespace: info.clone() };
+        if let Some(device) = self.siblings().iter().find_map(|other| other.bdevs.borrow().get(&nsid).cloned()) {
+            if device.join(self.core(), route, write_cache) {
+                self.bdevs.borrow_mut().insert(nsid, device);
+            } else {
+                tracing::warn!(bdev = device.name(), "a path is left out: its namespace is not known to be the same");
+            }
+            return;
+        }
         let identity = format!("{}:{}:{nsid}", controller.data().subnqn.as_str(), controller.data().sn.as_str());
         let stable = || Uuid::new_v5(&DERIVED, identity.as_bytes());
         let uuid = info.uuid.unwrap_or_else(|| if self.generates_uuids() { stable() } else { Uuid::new_v4() });
@@ -111,8 +135,15 @@ impl Ctrl {
         } else {
             uuid
         };
-        let write_cache = controller.data().has_write_cache();
-        let device = Arc::new(NvmeBdev::new(Arc::clone(&self.shared), info, uuid, write_cache));
+        let options = Controllers::of(self.core()).options.borrow().clone();
+        let routes = Routes {
+            list: vec![route],
+            policy: self.attach.multipath_opts.or(options.multipath_opts).unwrap_or_default(),
+            fails_back: !options.disable_auto_failback,
+            patience_ns: self.params.io_ns.max(TRANSITION_NS).max(Nanos::from(controller.data().anatt) * NANOS_PER_S),
+            is_multi: false,
+        };
+        let device = Arc::new(NvmeBdev::new(routes, uuid, write_cache, self.home(controller)));
         match self.app().registry().register(Arc::clone(&device) as Arc<_>, Vec::new(), "nvme") {
             Ok(_) => {
                 self.bdevs.borrow_mut().insert(nsid, device);

@@ -18,6 +18,8 @@ pub struct Shared {
     pub no_replay: bool,
     /// How often an I/O is tried again after a passing failure; below 0 for always.
     pub retries: i32,
+    /// A command that misses its deadline is aborted before the session is given up.
+    pub aborts: bool,
     /// The controller's three retry delays in units of 100 ms, 16 bits each.
     retry_delays: AtomicU64,
     /// What RPC tells of the controller. Control path only.
@@ -26,8 +28,8 @@ pub struct Shared {
 
 impl Shared {
     #[must_use]
-    pub fn new(id: u64, name: String, no_replay: bool, retries: i32) -> Self {
-        Self { id, name, no_replay, retries, retry_delays: AtomicU64::new(0), facts: Mutex::new(Value::Null) }
+    pub fn new(id: u64, name: String, no_replay: bool, retries: i32, aborts: bool) -> Self {
+        Self { id, name, no_replay, retries, aborts, retry_delays: AtomicU64::new(0), facts: Mutex::new(Value::Null) }
     }
 
     /// The controller's retry delay `which` (1 to 3) in units of 100 ms, at least 1.
@@ -48,6 +50,13 @@ impl Shared {
             Ok(mut guard) => *guard = facts,
             Err(poisoned) => *poisoned.into_inner() = facts,
         }
+    }
+
+    /// The controller's identifier in its last session.
+    #[must_use]
+    pub fn cntlid(&self) -> u16 {
+        let facts = Value::Object(self.facts());
+        facts["ctrlr_data"]["cntlid"].as_u64().unwrap_or_default() as u16
     }
 
     /// Members `trid`, `ctrlr_data` and `vs` of a device's `driver_specific`.

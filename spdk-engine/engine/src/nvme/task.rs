@@ -10,6 +10,7 @@ use nvme_wire::{IoCommand, Sgl, Status};
 
 use super::host::data::each_part;
 use super::host::{Command, Data, NsLimits};
+use super::router::Trip;
 use crate::bdev::{Bufs, Io, IoOp};
 
 /// An I/O in progress.
@@ -31,13 +32,33 @@ pub struct Task {
     pub sequence: u64,
     /// Waits for a moment before it is tried again.
     pub parked: bool,
+    /// The way back to whoever chose its path.
+    pub trip: Option<Trip>,
 }
 
 impl Task {
     /// An I/O that has not begun.
     #[must_use]
     pub fn new(io: Io, nsid: u32, limits: NsLimits, retries: i32, sequence: u64) -> Self {
-        Self { io, nsid, limits, next: 0, issued: false, running: 0, error: None, retries, sequence, parked: false }
+        Self {
+            io,
+            nsid,
+            limits,
+            next: 0,
+            issued: false,
+            running: 0,
+            error: None,
+            retries,
+            sequence,
+            parked: false,
+            trip: None,
+        }
+    }
+
+    /// Whether another path may take it.
+    #[must_use]
+    pub fn has_detours(&self) -> bool {
+        self.trip.as_ref().is_some_and(Trip::has_detours)
     }
 
     /// Back to its beginning; commands in flight are forgotten.

@@ -14,18 +14,19 @@
 //! a path error until a reset is asked for. Past `fast_io_fail_timeout_sec` I/O fails while attempts go on; past `ctrlr_loss_timeout_sec` the
 //! controller and its devices are removed.
 
+mod paths;
 mod recovery;
 mod session;
 mod table;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use futures::channel::oneshot;
 use futures::future::join_all;
-use serde_json::Value;
 
 pub use self::table::{Controllers, State};
 use super::device::NvmeBdev;
@@ -55,8 +56,8 @@ pub struct Ctrl {
     pub attach: Attach,
     pub params: ControllerParams,
     pub timeouts: Timeouts,
-    /// SPDK's JSON of the path.
-    pub trid: Value,
+    /// The one in use first; `params` has the one that it was attached by.
+    addresses: RefCell<VecDeque<SocketAddr>>,
     generate_uuids: bool,
     pub(super) state: Cell<State>,
     session: Cell<u64>,
@@ -90,14 +91,14 @@ pub struct Plan {
     pub attach: Attach,
     pub params: ControllerParams,
     pub timeouts: Timeouts,
-    pub trid: Value,
     pub retries: i32,
+    pub aborts: bool,
     pub generate_uuids: bool,
 }
 
 impl Ctrl {
     /// Attaches a controller: connects, and registers its namespaces. It is in the table from the beginning, so that a
-    /// second call with the same name is refused.
+    /// second call with the same name and address is refused.
     ///
     /// # Errors
     /// When the first session cannot be made; nothing is left of it then.
@@ -107,11 +108,11 @@ impl Ctrl {
         let id = table.fresh_id();
         let ctrl = Rc::new(Self {
             app: app.clone(),
-            shared: Arc::new(Shared::new(id, name.clone(), plan.attach.addax_no_replay, plan.retries)),
+            shared: Arc::new(Shared::new(id, name.clone(), plan.attach.addax_no_replay, plan.retries, plan.aborts)),
+            addresses: RefCell::new([plan.params.address].into()),
             attach: plan.attach,
             params: plan.params,
             timeouts: plan.timeouts,
-            trid: plan.trid,
             generate_uuids: plan.generate_uuids,
             state: Cell::new(State::Resetting),
             session: Cell::new(0),
@@ -127,7 +128,7 @@ impl Ctrl {
             scanning: Cell::new(0),
             scan_again: Cell::new(false),
         });
-        table.by_name.borrow_mut().insert(name.clone(), Rc::clone(&ctrl));
+        table.by_name.borrow_mut().entry(name.clone()).or_default().push(Rc::clone(&ctrl));
         match ctrl.bring_up().await {
             Ok(()) => {
                 tracing::info!(controller = name, address = %ctrl.params.address, "attached");
@@ -198,12 +199,6 @@ impl Ctrl {
         self.controller.borrow().as_ref().map(|c| c.cntlid())
     }
 
-    /// Cores that have a queue.
-    #[must_use]
-    pub fn cores(&self) -> Vec<CoreId> {
-        self.seats.borrow().iter().map(|s| s.core).collect()
-    }
-
     fn is_deleting(&self) -> bool {
         self.state.get() == State::Deleting
     }
@@ -236,6 +231,7 @@ impl Ctrl {
         if self.controller.borrow().is_none() {
             self.post_all(Down::Failed);
         }
+        self.leave_shared_devices().await;
         let devices: Vec<_> = std::mem::take(&mut *self.bdevs.borrow_mut()).into_values().collect();
         let core = self.core().clone();
         let removing = devices.iter().map(|device| self.app.registry().unregister(&core, device.name()));
@@ -251,8 +247,11 @@ impl Ctrl {
         }
         let table = Controllers::of(&core);
         let mut by_name = table.by_name.borrow_mut();
-        if by_name.get(&self.shared.name).is_some_and(|c| Rc::ptr_eq(c, self)) {
-            by_name.remove(&self.shared.name);
+        if let Some(paths) = by_name.get_mut(&self.shared.name) {
+            paths.retain(|other| !Rc::ptr_eq(other, self));
+            if paths.is_empty() {
+                by_name.remove(&self.shared.name);
+            }
         }
     }
 }
@@ -298,6 +297,21 @@ pub fn ask(core: &Core, id: u64, session: u64) {
     let controller = ctrl.controller().filter(|_| ctrl.state.get() == State::Enabled && ctrl.session.get() == session);
     if let Some(controller) = controller {
         controller.ask(core, SIGN_OF_LIFE_NS);
+    }
+}
+
+/// From a data core: the controller has answered with a path error, so that its ANA states may be others than are known.
+pub fn look_again(core: &Core, id: u64) {
+    if let Some(ctrl) = Controllers::by_id(core, id) {
+        core.spawn(async move { ctrl.scan_after_event().await });
+    }
+}
+
+/// From a data core: a command of that session, by queue and identifier, has missed its deadline.
+pub async fn abort(core: Core, id: u64, session: u64, (qid, cid): (u16, u16)) {
+    let ctrl = Controllers::by_id(&core, id).filter(|ctrl| ctrl.session.get() == session);
+    if let Some(controller) = ctrl.and_then(|ctrl| ctrl.controller()) {
+        controller.abort(&core, qid, cid).await;
     }
 }
 

@@ -21,6 +21,7 @@ impl Ctrl {
         match self.state.get() {
             State::Enabled => {
                 tracing::warn!(controller = self.shared.name, loss, "session lost");
+                self.fail_over();
                 self.start_recovery();
             }
             // Whoever holds the devices is to let them go, so nothing may wait for a next session.
@@ -47,12 +48,23 @@ impl Ctrl {
             return self.give_up().await;
         }
         let mut quick = QUICK_RETRY_NS;
+        let mut attempts = 0;
         while !self.is_deleting() {
             self.state.set(State::Resetting);
             let outcome = self.bring_up().await;
             if self.is_deleting() {
                 break;
             }
+            attempts += 1;
+            if let Err(error) = &outcome {
+                self.fail_over();
+                // Every address is tried before there is a wait.
+                if attempts < self.addresses().len() {
+                    tracing::warn!(controller = self.shared.name, %error, "no new session; another address is tried");
+                    continue;
+                }
+            }
+            attempts = 0;
             self.answer_waiters(outcome.is_ok());
             let Err(error) = outcome else {
                 tracing::info!(controller = self.shared.name, "session restored");

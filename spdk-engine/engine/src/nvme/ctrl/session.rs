@@ -31,10 +31,10 @@ impl Ctrl {
     async fn make_session(self: &Rc<Self>, session: u64) -> Result<(), HostError> {
         let core = self.core().clone();
         let net = Rc::clone(self.app.net());
-        let controller = Controller::connect(&core, &*net, self.params.clone()).await?;
+        let controller = Controller::connect(&core, &*net, self.next_params()).await?;
         *self.controller.borrow_mut() = Some(Rc::clone(&controller));
         self.check(session)?;
-        self.shared.learn(&controller, &self.trid);
+        self.shared.learn(&controller, &self.trid(controller.params().address));
         controller.watch(&core, Rc::new(SessionEvents { ctrl: Rc::downgrade(self), session }));
         self.scan(&controller).await?;
         self.open_seats(session, &controller).await?;
@@ -68,7 +68,7 @@ impl Ctrl {
             let core = self.core().clone();
             let mut opening = Vec::new();
             for (seat, instance, qid) in wanting {
-                let stream = connect_socket(&**self.app.net(), &self.params)?;
+                let stream = connect_socket(&**self.app.net(), controller.params())?;
                 let (id, spec) = (self.shared.id, controller.queue(qid));
                 opening.push(
                     core.call_async(seat, move |core| {

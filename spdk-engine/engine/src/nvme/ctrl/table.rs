@@ -11,7 +11,8 @@ use crate::reactor::Core;
 /// All attached controllers, and the module's options.
 #[derive(Default)]
 pub struct Controllers {
-    pub by_name: RefCell<BTreeMap<String, Rc<Ctrl>>>,
+    /// The paths of each name, never none, oldest first.
+    pub by_name: RefCell<BTreeMap<String, Vec<Rc<Ctrl>>>>,
     pub options: RefCell<Options>,
     next_id: Cell<u64>,
 }
@@ -22,14 +23,20 @@ impl Controllers {
         core.local(Self::default)
     }
 
-    /// The controller of that name.
+    /// The controllers of that name.
     #[must_use]
-    pub fn find(&self, name: &str) -> Option<Rc<Ctrl>> {
-        self.by_name.borrow().get(name).cloned()
+    pub fn paths(&self, name: &str) -> Vec<Rc<Ctrl>> {
+        self.by_name.borrow().get(name).cloned().unwrap_or_default()
+    }
+
+    /// Those of all names.
+    #[must_use]
+    pub fn all(&self) -> Vec<Rc<Ctrl>> {
+        self.by_name.borrow().values().flatten().cloned().collect()
     }
 
     pub(super) fn by_id(core: &Core, id: u64) -> Option<Rc<Ctrl>> {
-        Self::of(core).by_name.borrow().values().find(|c| c.shared.id == id).cloned()
+        Self::of(core).by_name.borrow().values().flatten().find(|c| c.shared.id == id).cloned()
     }
 
     /// An identifier that was not used before.

@@ -9,7 +9,8 @@
 //! closed: nothing of the session can reach the controller any more from here.
 //!
 //! *When things fail.* Any error of the socket or the protocol, and any command that misses its deadline, loses the
-//! whole connection: a controller that does not answer cannot be told apart from one that is gone.
+//! whole connection: a controller that does not answer cannot be told apart from one that is gone. Only its
+//! owner can give a command a second deadline ([`Owner::grace`]).
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
@@ -38,6 +39,12 @@ pub trait Owner {
     fn completed(self: Rc<Self>, core: &Core, tag: u64, cqe: &Cqe);
     /// The connection has ended, and every command with it.
     fn lost(self: Rc<Self>, core: &Core, loss: &Loss);
+    /// How much longer a command may take, once, that has missed its deadline.
+    fn grace(&self) -> Option<Nanos> {
+        None
+    }
+    /// Commands have got their grace; [`Conn::is_overdue`] tells whether they still use it.
+    fn overdue(self: Rc<Self>, _core: &Core, _cids: Vec<u16>) {}
 }
 
 /// A connection; see the module.
@@ -53,6 +60,8 @@ pub struct Conn {
     writing: Cell<bool>,
     flush_queued: Cell<bool>,
     ticking: Cell<bool>,
+    /// Commands with their second deadline.
+    graced: RefCell<Vec<(u16, Nanos)>>,
 }
 
 impl std::fmt::Debug for Conn {
@@ -108,6 +117,7 @@ impl Conn {
             writing: Cell::new(true),
             flush_queued: Cell::new(false),
             ticking: Cell::new(false),
+            graced: RefCell::default(),
         });
         let watch = core.watch_hot(raw, Rc::clone(&conn) as Rc<dyn OnReady>);
         conn.watch.set(Some(watch));
@@ -236,11 +246,36 @@ impl Conn {
             let qpair = self.qpair.borrow();
             (qpair.slots().expired(core.now()), qpair.slots().has_deadlines())
         };
-        if expired {
+        if expired && self.grant_grace(core).is_none() {
             self.lost(core, Loss::Deadline);
         } else if more {
             self.tick(core);
         }
+    }
+
+    /// None when the connection is to be given up.
+    fn grant_grace(&self, core: &Core) -> Option<()> {
+        let owner = self.owner.borrow().clone()?;
+        let until = core.now().saturating_add(owner.grace()?);
+        let still: Vec<_> = self.graced.borrow().iter().copied().filter(|(cid, _)| self.is_overdue(*cid)).collect();
+        if still.iter().any(|(_, deadline)| *deadline <= core.now()) {
+            return None;
+        }
+        let mut cids = Vec::new();
+        for (cid, busy) in self.qpair.borrow_mut().slots_mut().overdue(core.now()) {
+            busy.deadline = until;
+            cids.push(cid);
+        }
+        self.graced.replace(still.into_iter().chain(cids.iter().map(|cid| (*cid, until))).collect());
+        owner.overdue(core, cids);
+        Some(())
+    }
+
+    /// Whether the command that got its grace under this identifier is still outstanding.
+    #[must_use]
+    pub fn is_overdue(&self, cid: u16) -> bool {
+        let deadline = self.qpair.borrow().slots().get(cid).map(|busy| busy.deadline);
+        self.is_open() && deadline.is_some_and(|deadline| self.graced.borrow().contains(&(cid, deadline)))
     }
 
     fn queue_flush(self: &Rc<Self>, core: &Core) {

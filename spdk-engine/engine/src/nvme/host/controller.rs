@@ -17,7 +17,6 @@ use std::rc::Rc;
 
 use addax_hugepages::Buf;
 use nvme_wire::admin::{AdminCommand, cns, csi};
-use nvme_wire::ana::AnaState;
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectResponse, FabricsCommand, PropertySize, cattr};
 use nvme_wire::features::AsyncEvent;
 use nvme_wire::identify::{ControllerData, IDENTIFY_SIZE, NvmControllerData};
@@ -37,11 +36,16 @@ use crate::keyring::HostKeys;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Net, Stream};
+use crate::reactor::wait::Waiters;
 
 /// Entries of the admin queue, as SPDK's and Linux' hosts ask for.
 const ADMIN_ENTRIES: u16 = 32;
 /// Event requests kept outstanding, if the controller takes as many.
 const EVENT_REQUESTS: u8 = 4;
+/// Aborts outstanding, likewise.
+const ABORTS: u8 = 8;
+/// Pages of the list of namespaces that are read: a controller may name ever more.
+const LIST_PAGES_MAX: usize = 64;
 
 /// Whom to connect to, as whom, and how.
 #[derive(Debug, Clone)]
@@ -108,6 +112,8 @@ pub struct Controller {
     keep_alive_ms: u32,
     /// It was asked for a sign of life and has not answered yet.
     asked: Cell<bool>,
+    aborts: Cell<u8>,
+    abort_ended: Waiters,
     authenticating: Cell<bool>,
     events: RefCell<Option<Rc<dyn ControllerEvents>>>,
 }
@@ -174,6 +180,8 @@ impl Controller {
             io_queues,
             keep_alive_ms,
             asked: Cell::new(false),
+            aborts: Cell::new(0),
+            abort_ended: Waiters::default(),
             authenticating: Cell::new(false),
             params,
             events: RefCell::new(None),
@@ -253,19 +261,20 @@ impl Controller {
         let ana = if self.data.has_ana() { Some(admin.ana(&self.data).await?) } else { None };
         let mut found = Vec::new();
         let mut after = 0;
-        loop {
+        for _ in 0..LIST_PAGES_MAX {
             let list: Vec<u32> = parse_namespace_list(&admin.identify(after, cns::ACTIVE_NAMESPACES).await?).collect();
             for nsid in &list {
                 if let Some(mut info) = self.namespace(&admin, *nsid).await? {
-                    info.ana_state = ana.as_ref().and_then(|log| log.state_of(*nsid)).map(ana_word);
+                    info.ana_state = ana.as_ref().and_then(|log| log.state_of(*nsid));
                     found.push(info);
                 }
             }
             match list.last() {
-                Some(last) if list.len() == IDENTIFY_SIZE / 4 => after = *last,
-                _ => return Ok(found),
+                Some(last) if list.len() == IDENTIFY_SIZE / 4 && *last > after => after = *last,
+                _ => break,
             }
         }
+        Ok(found)
     }
 
     async fn namespace(&self, admin: &Admin<'_>, nsid: u32) -> Result<Option<NamespaceInfo>, HostError> {
@@ -332,6 +341,18 @@ impl Controller {
         });
     }
 
+    /// Asks for the end of a command, whose own completion says what has become of it.
+    pub async fn abort(&self, core: &Core, sqid: u16, cid: u16) {
+        self.abort_ended.until(|| self.aborts.get() < ABORTS.min(self.data.acl.saturating_add(1))).await;
+        self.aborts.update(|count| count + 1);
+        let command = Command::plain(AdminCommand::Abort { sqid, cid }.to_sqe(0, 0, Sgl::NONE));
+        if let Err(error) = self.admin(core).run("abort", command).await {
+            tracing::warn!(%error, subnqn = self.params.subnqn, "a command that is overdue");
+        }
+        self.aborts.update(|count| count - 1);
+        self.abort_ended.wake();
+    }
+
     /// Closes the admin queue without a word.
     pub fn close(&self, core: &Core) {
         drop(self.events.borrow_mut().take());
@@ -343,17 +364,6 @@ impl Controller {
         if let Some(events) = events {
             events.lost(core, loss);
         }
-    }
-}
-
-/// SPDK's word for an ANA state.
-fn ana_word(state: AnaState) -> &'static str {
-    match state {
-        AnaState::Optimized => "optimized",
-        AnaState::NonOptimized => "non_optimized",
-        AnaState::Inaccessible => "inaccessible",
-        AnaState::PersistentLoss => "persistent_loss",
-        _ => "change",
     }
 }
 

@@ -1,5 +1,6 @@
 //! What a controller says of itself and of its namespaces, as far as an initiator needs it.
 
+use nvme_wire::ana::AnaState;
 use nvme_wire::hash;
 use nvme_wire::identify::{ControllerData, NvmControllerData, PAGE_SIZE, oncs};
 use nvme_wire::namespace::{NamespaceData, NamespaceIds};
@@ -40,8 +41,8 @@ pub struct NamespaceInfo {
     pub unmap: bool,
     pub write_zeroes: bool,
     pub read_only: bool,
-    /// ANA state as SPDK words it; none without ANA.
-    pub ana_state: Option<&'static str>,
+    /// None without ANA.
+    pub ana_state: Option<AnaState>,
 }
 
 impl NsLimits {
@@ -103,6 +104,14 @@ impl NamespaceInfo {
             read_only: data.nsattr & 1 != 0,
             ana_state: None,
         })
+    }
+
+    /// Whether `other`, of another controller, is known to be this very namespace, and takes the same commands.
+    #[must_use]
+    pub fn is_shared_with(&self, other: &Self) -> bool {
+        let facts =
+            |ns: &Self| (ns.nsid, ns.uuid, ns.limits.block_size, [ns.compare, ns.unmap, ns.write_zeroes, ns.read_only]);
+        self.shared && other.shared && self.uuid.is_some() && facts(self) == facts(other)
     }
 
     /// Whether `other` is the same medium with the same format, whatever its size.

@@ -156,6 +156,11 @@ impl Qpair {
         &self.slots
     }
 
+    /// The same, to move deadlines.
+    pub fn slots_mut(&mut self) -> &mut Slots {
+        &mut self.slots
+    }
+
     /// What is to be sent.
     pub fn output(&mut self) -> &mut Output {
         &mut self.output

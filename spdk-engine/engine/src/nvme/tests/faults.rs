@@ -3,14 +3,14 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nvme_wire::Status;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::{DATA, WRITE, bufs, engine, get, pattern, put, start};
+use super::{DATA, Engine, WRITE, bufs, engine, get, pattern, put, start};
 use crate::bdev::IoOp;
 use crate::nvme::options::DEFAULT_DEADLINE_NS;
 use crate::reactor::driver::NANOS_PER_MS;
@@ -109,7 +109,7 @@ fn resets_succeed_while_channels_come_and_go() {
 fn queues_follow_the_channels() {
     engine(|engine| async move {
         engine.serve(512).await;
-        engine.attach(json!({ "num_io_queues": 2 })).await;
+        engine.attach(json!({ "num_io_queues": 3 })).await;
         for round in 0..20 {
             let wrote = engine
                 .on_channel("Nn1", move |core, chan| async move {
@@ -123,9 +123,8 @@ fn queues_follow_the_channels() {
     });
 }
 
-/// A third core finds no queue left: its I/O fails with a path error, and the others go on.
 #[test]
-fn io_without_a_queue_fails() {
+fn cores_share_a_queue_where_there_are_too_few() {
     engine(|engine| async move {
         engine.serve(512).await;
         engine.attach(json!({ "num_io_queues": 1 })).await;
@@ -143,8 +142,7 @@ fn io_without_a_queue_fails() {
             })
             .await;
         drop(core);
-        assert!(outcome.0.unwrap_err().is_path_error());
-        assert_eq!(outcome.1, Ok(pattern(1, 512)));
+        assert_eq!(outcome, (Ok(pattern(1, 512)), Ok(pattern(1, 512))));
     });
 }
 
@@ -168,40 +166,127 @@ fn a_missed_deadline_loses_the_session() {
     });
 }
 
+/// With a target whose writes never end by themselves.
+pub async fn aborts_and_keeps_its_session(engine: &Engine, attach: Value) {
+    let options = json!({ "timeout_us": 1_500_000, "timeout_admin_us": 30_000_000, "action_on_timeout": "abort" });
+    engine.ok("bdev_nvme_set_options", options).await;
+    engine.ok("bdev_nvme_attach_controller", attach).await;
+    let before = engine.ok("bdev_nvme_get_controllers", json!({})).await;
+    let work = |core: Core, chan| async move {
+        for write in [0, 1, 2].map(|lba| start(&core, &chan, WRITE, lba, 1, bufs(&[1; 512]))) {
+            assert!(write.await.unwrap().is(Status::ABORTED_BY_REQUEST));
+        }
+        get(&core, &chan, 9, 512, 512).await.unwrap();
+    };
+    engine.on_channel("Nn1", work).await;
+    assert_eq!(engine.ok("bdev_nvme_get_controllers", json!({})).await, before);
+}
+
+#[test]
+fn what_is_overdue_is_aborted() {
+    engine(|engine| async move {
+        engine.serve_slow().await;
+        let never = json!({ "delay_bdev_name": "D0", "latency_type": "avg_write", "latency_us": 3_600_000_000_u64 });
+        engine.ok("bdev_delay_update_latency", never).await;
+        aborts_and_keeps_its_session(&engine, engine.attach_params(json!({}))).await;
+    });
+}
+
+/// Neither the command nor its Abort is answered.
+#[test]
+fn an_abort_in_vain_loses_the_session() {
+    engine(|engine| async move {
+        let options = json!({ "timeout_us": 500_000, "timeout_admin_us": 50_000_000, "action_on_timeout": "abort",
+            "keep_alive_timeout_ms": 0, "tcp_connect_timeout_ms": 2000 });
+        engine.ok("bdev_nvme_set_options", options).await;
+        engine.serve(512).await;
+        let relay = Relay::start(engine.port);
+        engine.attach(json!({ "trsvcid": relay.port.to_string() })).await;
+        let began = engine.app.core().now();
+        let work = move |core: Core, chan| async move {
+            put(&core, &chan, 0, &[1; 512], 512).await;
+            relay.still.store(true, Ordering::SeqCst);
+            put(&core, &chan, 0, &[2; 512], 512).await
+        };
+        assert_eq!(engine.on_channel("Nn1", work).await, Status::HOST_PATHING_ERROR);
+        assert!(engine.app.core().now() - began < 50_000 * NANOS_PER_MS, "only the Abort has missed its deadline");
+    });
+}
+
+/// Bytes of the target are changed, left out and sent twice, anywhere in its PDUs. With digests none of that reaches a caller.
+#[test]
+fn io_survives_a_target_that_garbles() {
+    engine(|engine| async move {
+        let options = json!({ "timeout_us": 1_000_000, "bdev_retry_count": -1 });
+        engine.ok("bdev_nvme_set_options", options).await;
+        engine.serve(512).await;
+        let relay = Relay::start(engine.port);
+        let more = json!({ "trsvcid": relay.port.to_string(), "hdgst": true, "ddgst": true,
+            "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1 });
+        engine.attach(more).await;
+        let work = move |core: Core, chan| async move {
+            let mut rng = fastrand::Rng::with_seed(1);
+            for round in 0..24 {
+                let data = pattern(round, rng.usize(1..24) * 512);
+                get(&core, &chan, 0, 512, 512).await.unwrap();
+                *relay.fault.lock().unwrap() = Some((round % 3, rng.usize(..if round < 12 { 60 } else { 500 })));
+                assert_eq!(put(&core, &chan, 0, &data, 512).await, Status::SUCCESS);
+                assert!(get(&core, &chan, 0, data.len(), 512).await.unwrap() == data, "round {round}");
+                assert_eq!(*relay.fault.lock().unwrap(), None);
+            }
+        };
+        engine.on_channel("Nn1", work).await;
+    });
+}
+
+/// What is done to a byte from the target, and after how many others.
+type Garble = Arc<Mutex<Option<(u64, usize)>>>;
+
 /// Passes on what comes between a host and the target, until it is told to stand still: then connections stay open and
 /// nothing comes through any more, as with a process that was stopped.
 struct Relay {
     port: u16,
     still: Arc<AtomicBool>,
+    fault: Garble,
 }
 
 impl Relay {
     fn start(target: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (port, still) = (listener.local_addr().unwrap().port(), Arc::new(AtomicBool::new(false)));
-        let stop = Arc::clone(&still);
+        let (stop, fault) = (Arc::clone(&still), Garble::default());
+        let garble = Arc::clone(&fault);
         std::thread::spawn(move || {
             for host in listener.incoming() {
                 let Ok(target) = TcpStream::connect(("127.0.0.1", target)) else { continue };
                 let host = host.unwrap();
                 let ways = [(host.try_clone().unwrap(), target.try_clone().unwrap()), (target, host)];
-                for (from, to) in ways {
+                for ((from, to), fault) in ways.into_iter().zip([Garble::default(), Arc::clone(&garble)]) {
                     let stop = Arc::clone(&stop);
-                    std::thread::spawn(move || pass_on(from, to, &stop));
+                    std::thread::spawn(move || pass_on(from, to, &stop, &fault));
                 }
             }
         });
-        Self { port, still }
+        Self { port, still, fault }
     }
 }
 
-fn pass_on(mut from: TcpStream, mut to: TcpStream, still: &AtomicBool) {
+fn pass_on(mut from: TcpStream, mut to: TcpStream, still: &AtomicBool, fault: &Garble) {
     let mut bytes = [0; 65536];
     while let Ok(count @ 1..) = from.read(&mut bytes) {
         while still.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(5));
         }
-        if to.write_all(&bytes[..count]).is_err() {
+        let (mut passed, mut fault) = (bytes[..count].to_vec(), fault.lock().unwrap());
+        match fault.take() {
+            None => {}
+            Some((kind, at)) if at >= count => *fault = Some((kind, at - count)),
+            Some((0, at)) => passed[at] ^= 0x41,
+            Some((1, at)) => drop(passed.remove(at)),
+            Some((_, at)) => passed.insert(at, passed[at]),
+        }
+        drop(fault);
+        if to.write_all(&passed).is_err() {
             break;
         }
     }

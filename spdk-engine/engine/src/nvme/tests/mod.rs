@@ -6,6 +6,7 @@
 
 mod auth;
 mod faults;
+mod multipath;
 mod own;
 mod spdk;
 mod tls;

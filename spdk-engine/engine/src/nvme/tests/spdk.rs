@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::faults::aborts_and_keeps_its_session;
+use super::multipath::Paths;
 use super::{HOST, NQN, engine, exercise, get, pattern, put};
 
 /// A running `spdk_tgt` with one subsystem, stopped when dropped.
@@ -149,4 +151,30 @@ fn sessions_with_an_spdk_target_are_restored_and_namespaces_followed() {
         spdk.rpc("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 2 }));
         engine.until(move || registry.find("Sn2").is_none()).await;
     });
+}
+
+#[test]
+fn several_paths_to_an_spdk_target() {
+    let Some(spdk) = Spdk::start() else { return };
+    spdk.serve();
+    engine(|engine| async move {
+        let paths = Paths::serve(&engine, async |method: &str, params| spdk.rpc(method, params)).await;
+        paths.follow_ana_states_losses_and_wishes().await;
+        paths.fail_over().await;
+    });
+}
+
+#[test]
+fn an_spdk_target_aborts_what_is_overdue() {
+    let Some(spdk) = Spdk::start() else { return };
+    spdk.serve();
+    spdk.rpc("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 1 }));
+    let hour = 3_600_000_000_u64;
+    let slow = json!({ "name": "D0", "base_bdev_name": "M0", "avg_read_latency": 0, "p99_read_latency": 0,
+        "avg_write_latency": hour, "p99_write_latency": hour });
+    spdk.rpc("bdev_delay_create", slow);
+    spdk.rpc("nvmf_subsystem_add_ns", json!({ "nqn": NQN, "namespace": { "bdev_name": "D0", "nsid": 1 } }));
+    engine(
+        |engine| async move { aborts_and_keeps_its_session(&engine, spdk.attach_params(&json!({ "name": "N" }))).await },
+    );
 }

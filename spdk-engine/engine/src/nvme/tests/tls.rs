@@ -53,7 +53,7 @@ impl Engine {
     }
 
     fn params(&self) -> ControllerParams {
-        Controllers::of(self.app.core()).find("N").unwrap().params.clone()
+        Controllers::of(self.app.core()).paths("N").remove(0).params.clone()
     }
 
     fn saved(&self) -> String {
