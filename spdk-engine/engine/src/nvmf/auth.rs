@@ -2,11 +2,13 @@
 //!
 //! *Invariants.* A queue of a host that has a key executes nothing before the host has proven itself on that very queue, within
 //! [`PROOF_NS`]. New keys count for the next transaction: hosts that were let in stay, and their I/O goes on while they prove
-//! themselves anew. Key exchanges run beside the reactors, one at a time for each queue.
+//! themselves anew. Key exchanges run beside the reactors, one at a time for each queue; under a name that has lately sent many
+//! messages and proven nothing they get little of a processor.
 //!
 //! *When things fail.* After a failed transaction the queue executes nothing more, and ends when the host has had time to read why.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::rc::Rc;
 
 use addax_hugepages::BufSlice;
@@ -20,12 +22,19 @@ use super::conn::Conn;
 use super::log_limit::LogLimit;
 use crate::keyring::HostKeys;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use crate::reactor::{Core, worker};
+use crate::reactor::{CONTROL, Core, worker};
 
 /// How long after its Connect a queue may be without a proof.
 pub const PROOF_NS: Nanos = 60 * NANOS_PER_S;
 /// How long a queue stays after a failure.
 const FAILED_NS: Nanos = 100 * NANOS_PER_MS;
+/// Messages under one name, none later than [`DOUBT_NS`] after the last, that are worked on at full speed without a proof.
+const UNPROVEN_MESSAGES: u32 = 8;
+const DOUBT_NS: Nanos = 10 * NANOS_PER_S;
+
+/// By host and subsystem: messages on admin queues since the last proof, and the time of the last. Only names with keys get here.
+#[derive(Default)]
+struct Doubts(RefCell<HashMap<(String, String), (u32, Nanos)>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -91,7 +100,7 @@ impl Gate {
                     transaction.take(&message);
                     transaction
                 };
-                core.timeout(PROOF_NS, worker::KEYS.run(take)).await.flatten().ok_or(Status::INTERNAL_ERROR)
+                gate.compute(&core, take).await.ok_or(Status::INTERNAL_ERROR)
             } else {
                 let message = Some(transaction.give()).filter(|message| message.len() <= data.len());
                 message.map(|message| data.copy_from(&message, 0)).map(|()| transaction).ok_or(Status::INVALID_FIELD)
@@ -101,6 +110,7 @@ impl Gate {
                 Ok((None, transaction)) => *gate.transaction.borrow_mut() = Some(transaction),
                 Ok((Some(Ok(())), _)) if gate.is_open() || ready.await => {
                     gate.state.set(State::Open);
+                    gate.names().and_then(|names| core.local(Doubts::default).0.borrow_mut().remove(&names));
                     gate.conn.session().set_stranger(false);
                 }
                 Ok((Some(Ok(())), _)) => {
@@ -112,6 +122,33 @@ impl Gate {
             gate.busy.set(false);
             gate.conn.complete(&core, slot, status);
         });
+    }
+
+    fn names(&self) -> Option<(String, String)> {
+        self.keys.terms().map(|terms| (terms.hostnqn, terms.subnqn))
+    }
+
+    /// Counts a message. I/O queues follow a proof, and come many at once.
+    fn is_doubtful(&self, core: &Core) -> bool {
+        let Some(names) = self.names().filter(|_| core.id() == CONTROL && !self.is_open()) else { return false };
+        let doubts = core.local(Doubts::default);
+        let mut doubts = doubts.0.borrow_mut();
+        doubts.retain(|_, (_, last)| core.now() < *last + DOUBT_NS);
+        let (count, last) = doubts.entry(names).or_default();
+        (*count, *last) = (count.saturating_add(1), core.now());
+        *count > UNPROVEN_MESSAGES
+    }
+
+    /// What `job` gives; it is left out if the connection ends before its turn.
+    async fn compute<T: Send + 'static>(&self, core: &Core, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let worker = if self.is_doubtful(core) { &worker::DOUBTFUL_KEYS } else { &worker::KEYS };
+        let mut result = std::pin::pin!(worker.run(job));
+        for _ in (0..PROOF_NS / NANOS_PER_S).take_while(|_| self.conn.is_open()) {
+            if let Some(result) = core.timeout(NANOS_PER_S, &mut result).await {
+                return result;
+            }
+        }
+        None
     }
 
     /// The transaction that a command belongs to, whether it sends, and its data.
@@ -137,7 +174,7 @@ impl Gate {
 
     fn fail(self: &Rc<Self>, core: &Core, why: &dyn std::fmt::Display) {
         if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
-            let (host, subsystem) = self.keys.terms().map(|terms| (terms.hostnqn, terms.subnqn)).unzip();
+            let (host, subsystem) = self.names().unzip();
             tracing::warn!(host, subsystem, peer = ?self.conn.peer, %why, left_out, "authentication failed");
         }
         self.state.set(State::Failed);
