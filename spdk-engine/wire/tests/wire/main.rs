@@ -5,6 +5,7 @@
 mod command;
 mod fabrics;
 mod fields;
+mod fuzzed;
 mod garbage;
 mod identify;
 mod link;
