@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ["GetIoStatsResponse", "IoStats", "OpStats"]
         .into_iter()
         .fold(tonic_prost_build::configure(), with_serde)
+        .skip_debug([".addax.engine.v1.Keys"])
         .compile_fds(files)?;
     Ok(())
 }

@@ -6,4 +6,10 @@
 #[allow(missing_debug_implementations, clippy::all)]
 pub mod engine_v1 {
     tonic::include_proto!("addax.engine.v1");
+
+    impl std::fmt::Debug for Keys {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.debug_struct("Keys").finish_non_exhaustive()
+        }
+    }
 }

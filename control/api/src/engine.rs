@@ -76,6 +76,10 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub write_through: bool,
 
+    /// Whether it reaches the replicas of other nodes by TLS: what the setting said when the volume was attached.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub encrypted_legs: bool,
+
     /// Whether it has a process of its own.
     #[serde(default, skip_serializing_if = "is_default")]
     pub isolated: bool,

@@ -134,6 +134,8 @@ pub const REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE: &str = "replica-auto-ba
 pub const REPLICA_DISK_SOFT_ANTI_AFFINITY: &str = "replica-disk-soft-anti-affinity";
 /// Whether copies of a volume may share a zone by default.
 pub const REPLICA_ZONE_SOFT_ANTI_AFFINITY: &str = "replica-zone-soft-anti-affinity";
+/// Whether data crosses the wire between nodes by TLS.
+pub const REPLICA_TRAFFIC_ENCRYPTION: &str = "replica-traffic-encryption";
 /// Which EngineImage the nodes run.
 pub const DEFAULT_ENGINE_IMAGE: &str = "default-engine-image";
 /// Which process engines run in.
@@ -295,6 +297,13 @@ pub const SETTINGS: &[SettingInfo] = &[
         type_: SettingType::Bool,
         default: "false",
         doc: "Whether copies of any volume may share a node when there is no other place.",
+    },
+    SettingInfo {
+        name: REPLICA_TRAFFIC_ENCRYPTION,
+        type_: SettingType::Bool,
+        default: "false",
+        doc: "Whether data goes to the replicas of other nodes by TLS, from a volume's next attachment on. Stock data planes \
+              cannot hold such replicas.",
     },
     SettingInfo {
         name: REPLICA_ZONE_SOFT_ANTI_AFFINITY,
@@ -512,6 +521,8 @@ pub struct Settings {
     pub replica_replenishment_wait_seconds: i64,
     /// See [`REPLICA_SOFT_ANTI_AFFINITY`].
     pub replica_soft_anti_affinity: bool,
+    /// See [`REPLICA_TRAFFIC_ENCRYPTION`].
+    pub replica_traffic_encryption: bool,
     /// See [`REPLICA_ZONE_SOFT_ANTI_AFFINITY`].
     pub replica_zone_soft_anti_affinity: bool,
     /// See [`SNAPSHOT_MAX_COUNT`].
@@ -573,6 +584,7 @@ impl Settings {
             replica_disk_soft_anti_affinity: text(REPLICA_DISK_SOFT_ANTI_AFFINITY) == "true",
             replica_replenishment_wait_seconds: number(REPLICA_REPLENISHMENT_WAIT_INTERVAL),
             replica_soft_anti_affinity: text(REPLICA_SOFT_ANTI_AFFINITY) == "true",
+            replica_traffic_encryption: text(REPLICA_TRAFFIC_ENCRYPTION) == "true",
             replica_zone_soft_anti_affinity: text(REPLICA_ZONE_SOFT_ANTI_AFFINITY) == "true",
             snapshot_max_count: count(SNAPSHOT_MAX_COUNT),
             storage_minimal_available_percentage: number(STORAGE_MINIMAL_AVAILABLE_PERCENTAGE),

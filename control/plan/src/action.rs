@@ -308,6 +308,8 @@ pub enum AgentCall {
         checksums: bool,
         /// Whether every write is durable before it is acknowledged.
         write_through: bool,
+        /// Whether replicas of other nodes are reached by TLS.
+        encrypted_legs: bool,
         /// The image of a process of its own, empty for the installed program; `None` for the node's process.
         own_process: Option<String>,
     },
@@ -419,6 +421,8 @@ pub struct SnapshotCopying {
     pub size_bytes: i64,
     /// The replicas that have it, each with its agent's address.
     pub holders: Vec<(String, String)>,
+    /// Whether it crosses the wire by TLS.
+    pub encrypted: bool,
 }
 
 /// By which record a replica is removed.

@@ -29,7 +29,15 @@ pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, no
         return vec![Action::RequeueAt(failure.retry_at)];
     }
     let Some((base, holders)) = sources(observed, replica, status) else { return Vec::new() };
-    let copy = SnapshotCopying { replica: name, snapshot: status.uuid.clone(), base, size_bytes: status.size, holders };
+    let encrypted = observed.settings_in_force().replica_traffic_encryption;
+    let copy = SnapshotCopying {
+        replica: name,
+        snapshot: status.uuid.clone(),
+        base,
+        size_bytes: status.size,
+        holders,
+        encrypted,
+    };
     let node = replica.spec.node_id.clone();
     vec![Action::Confirm { object: snapshot.reference() }, Action::Agent { node, call: AgentCall::CopySnapshot(copy) }]
 }

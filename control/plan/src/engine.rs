@@ -235,6 +235,7 @@ impl<'a> Pass<'a> {
             uuid: spec.uuid.clone(),
             checksums: spec.checksums,
             write_through: spec.write_through,
+            encrypted_legs: spec.encrypted_legs,
             own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),
         })
     }

@@ -3,7 +3,7 @@
 
 use addax_api::setting::{
     self, DEFAULT_ENGINE_IMAGE, ENGINE_ISOLATION, NODE_LEASE_DURATION_SECONDS, NODE_LEASE_RENEW_SECONDS,
-    RECOVERY_GENERATION, SETTINGS, Settings,
+    RECOVERY_GENERATION, REPLICA_TRAFFIC_ENCRYPTION, SETTINGS, Settings,
 };
 use addax_api::{NAMESPACE, ResourceExt, Setting, SettingSpec, Volume};
 use jiff::Timestamp;
@@ -75,6 +75,14 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
                 follows && observed.engine_of(&volume.name_any()).is_some_and(|engine| engine.spec.isolated != wanted)
             };
             let volumes = some(observed.volumes.iter().filter(differs).map(ResourceExt::name_any))?;
+            Some(format!("waiting for the next attachment of {volumes}"))
+        }
+        REPLICA_TRAFFIC_ENCRYPTION => {
+            let differ = observed
+                .engines
+                .iter()
+                .filter(|engine| engine.spec.encrypted_legs != settings.replica_traffic_encryption);
+            let volumes = some(differ.map(|engine| engine.spec.volume_name.clone()))?;
             Some(format!("waiting for the next attachment of {volumes}"))
         }
         RECOVERY_GENERATION => waits_for_volumes(observed, &settings),

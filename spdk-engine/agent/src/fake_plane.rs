@@ -32,10 +32,15 @@ use crate::state::meta_lvol_name;
 
 type Answer = Result<Value, (i64, String)>;
 
+/// By parameter, the name and the text of a key.
+pub(crate) type FakeKeys = BTreeMap<&'static str, (String, String)>;
+
 /// A subsystem of a fake data plane.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FakeSubsystem {
     pub(crate) hosts: BTreeSet<String>,
+    /// What each host has to show.
+    pub(crate) keys: BTreeMap<String, FakeKeys>,
     pub(crate) sessions: Vec<String>,
     pub(crate) listeners: Vec<Value>,
     pub(crate) namespaces: Vec<Value>,
@@ -126,6 +131,8 @@ pub(crate) struct FakeState {
     pub(crate) bdevs: BTreeMap<String, Value>,
     pub(crate) subsystems: BTreeMap<String, FakeSubsystem>,
     pub(crate) controllers: BTreeMap<String, Value>,
+    /// Paths of keys, by their names.
+    pub(crate) keyring: BTreeMap<String, String>,
     pub(crate) mirrors: BTreeMap<String, FakeMirror>,
     pub(crate) events: Vec<Value>,
     /// Every call, in order: method and parameters.
@@ -314,7 +321,11 @@ impl FakePlane {
         };
         let target = target.ok_or((-5, "Input/output error".to_owned()))?;
         let host = params["hostnqn"].as_str().unwrap();
-        if target.life.is_cancelled() || !target.connect(params["subnqn"].as_str().unwrap(), host) {
+        let texts = |keys: &FakeKeys| keys.iter().map(|(kind, (_, text))| (*kind, text.clone())).collect::<Vec<_>>();
+        let shown = texts(&self.state.lock().unwrap().keys_of(params));
+        let subsystem = target.state.lock().unwrap().subsystems.get(params["subnqn"].as_str().unwrap()).cloned();
+        let is_proven = subsystem.and_then(|found| found.keys.get(host).map(texts)).unwrap_or_default() == shown;
+        if target.life.is_cancelled() || !is_proven || !target.connect(params["subnqn"].as_str().unwrap(), host) {
             return Err((-5, "Input/output error".to_owned()));
         }
         let name = params["name"].as_str().unwrap();
@@ -524,6 +535,20 @@ impl FakeState {
         self.calls.iter().map(|(method, _)| method.clone()).filter(|method| method.contains(part)).collect()
     }
 
+    fn keys_of(&self, params: &Value) -> FakeKeys {
+        let key = |kind| {
+            let name = params[kind].as_str()?;
+            Some((kind, (name.to_owned(), std::fs::read_to_string(&self.keyring[name]).unwrap())))
+        };
+        ["dhchap_key", "dhchap_ctrlr_key", "psk"].into_iter().filter_map(key).collect()
+    }
+
+    /// A stock data plane holds on to the keys of its hosts.
+    fn uses_of(&self, key: &str) -> usize {
+        let all = self.subsystems.values().flat_map(|subsystem| subsystem.keys.values()).flat_map(FakeKeys::values);
+        all.filter(|(name, _)| self.stock && name == key).count()
+    }
+
     fn subsystem(&mut self, nqn: &Value) -> Result<&mut FakeSubsystem, (i64, String)> {
         let nqn = nqn.as_str().unwrap();
         let absent = || (-32602, format!("Subsystem with NQN '{nqn}' not found"));
@@ -546,6 +571,14 @@ impl FakeState {
             }
             _ if self.starting => Err((-1, "Method may only be called after framework is initialized".to_owned())),
             "bdev_examine" => yes,
+            "keyring_file_add_key" => {
+                self.keyring.insert(name, params["path"].as_str().unwrap().to_owned());
+                yes
+            }
+            "keyring_file_remove_key" => self.keyring.remove(&name).map_or(Err((-126, "No key".to_owned())), |_| yes),
+            "keyring_get_keys" => {
+                Ok(self.keyring.keys().map(|name| json!({"name": name, "refcnt": 1 + self.uses_of(name)})).collect())
+            }
             "spdk_get_version" => Ok(json!({"version": "fake 1"})),
             "framework_wait_init" | "nvmf_create_transport" => yes,
             "addax_get_info" => Ok(json!({"engine_instance": self.instance, "version": "0", "features": ["mirror"]})),
@@ -771,15 +804,21 @@ impl FakeState {
                 let known = self.subsystem(nqn)?.listeners.contains(&params["listen_address"]);
                 if known { yes } else { Err((-32603, "error setting ANA state: -22".to_owned())) }
             }
-            "nvmf_subsystem_add_host" => match self.subsystem(nqn)?.hosts.insert(host) {
-                true => yes,
-                false => Err((-32603, "Internal error".to_owned())),
-            },
+            "nvmf_subsystem_add_host" => {
+                let keys = self.keys_of(params);
+                let subsystem = self.subsystem(nqn)?;
+                if !subsystem.hosts.insert(host.clone()) {
+                    return Err((-32603, "Internal error".to_owned()));
+                }
+                subsystem.keys.insert(host, keys);
+                yes
+            }
             "nvmf_subsystem_remove_host" => {
                 let subsystem = self.subsystem(nqn)?;
                 if !subsystem.hosts.remove(&host) {
                     return Err((-32603, "Internal error".to_owned()));
                 }
+                subsystem.keys.remove(&host);
                 if !lingering {
                     subsystem.sessions.retain(|session| *session != host);
                 }

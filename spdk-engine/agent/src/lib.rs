@@ -17,6 +17,7 @@
 //! | [`replica`] | replicas: export, promote (rules 13 and 14) |
 //! | [`engine`] | volumes: open, swaps, rebuilds, close (rules 6, 7, 15 and 23) |
 //! | [`arbiter`] | the record at the Kubernetes API |
+//! | [`keys`] | keys of hosts and of legs, lent to data planes |
 //! | [`diagnose`] | state and logs of the data planes |
 //! | [`hub`], [`server`] | what is there and what changed; the gRPC services |
 //!
@@ -38,6 +39,7 @@ pub mod disk;
 pub mod engine;
 pub mod error;
 pub mod hub;
+pub mod keys;
 pub mod machine;
 pub mod replica;
 pub mod rpc;

@@ -114,6 +114,7 @@ async fn send(
             uuid,
             checksums,
             write_through,
+            encrypted_legs,
             own_process,
         } => {
             let (isolated, image) = (own_process.is_some(), own_process.unwrap_or_default());
@@ -127,6 +128,7 @@ async fn send(
                 uuid,
                 checksums,
                 write_through,
+                encrypted_legs,
                 isolated,
                 image,
             };
@@ -197,11 +199,11 @@ async fn send(
         }
         AgentCall::CopySnapshot(copy) => {
             // The replica tells how far it is.
-            let SnapshotCopying { replica: name, snapshot, base, size_bytes, holders } = copy;
+            let SnapshotCopying { replica: name, snapshot, base, size_bytes, holders, encrypted } = copy;
             let holder = |(replica, agent)| pb::SnapshotHolder { replica, agent };
             let holders = holders.into_iter().map(holder).collect();
             let size_bytes = bytes(size_bytes);
-            let message = pb::CopySnapshotRequest { name, snapshot, base, size_bytes, holders };
+            let message = pb::CopySnapshotRequest { name, snapshot, base, size_bytes, holders, encrypted };
             let _: pb::CopySnapshotResponse = ask!(ReplicasClient.copy_snapshot, message);
             None
         }

@@ -88,6 +88,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         uuid: pass.old.uid().unwrap_or_default(),
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,
+        encrypted_legs: pass.settings.replica_traffic_encryption,
         isolated: process::wants_own_process(pass.old, &pass.settings),
         image: pass.new.spec.engine_image.clone(),
     };

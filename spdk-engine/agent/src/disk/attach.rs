@@ -22,6 +22,7 @@ use uuid::Uuid;
 use super::probe::{self, Content, ProbeError, Store};
 use super::{Away, CLUSTER_BYTES};
 use crate::error::{AgentError, blocking};
+use crate::keys::Keys;
 use crate::rpc::{AttachParams, Lvstore, NewLvstore, RpcError};
 use crate::state::{BLOCK_SIZE, DiskRecord, Place};
 use crate::supervise::Plane;
@@ -451,7 +452,7 @@ impl Attach<'_> {
             fast_io_fail_timeout_sec: 10,
             addax_no_replay: false,
         };
-        let attached = client.bdev_nvme_attach_controller(&params, CONNECT_DEADLINE).await;
+        let attached = self.plane.attach(&params, &Keys::default(), CONNECT_DEADLINE).await;
         attached.map_err(|error| Away::lasting("Unreachable", format!("{traddr}:{trsvcid}: {error}")))?;
         match client.find_bdev(&bdev).await? {
             Some(found) => Ok(found.uuid),

@@ -22,8 +22,9 @@ use std::time::Duration;
 use addax_api::nqn::{engine_host_nqn, volume_nqn};
 use uuid::Uuid;
 
-use super::device;
+use super::{Peers, device};
 use crate::error::AgentError;
+use crate::keys::Keys;
 use crate::replica::{DRAIN_DEADLINE, Promotion};
 use crate::rpc::{AttachParams, Client, Listener, NewSubsystem, PathUse, RpcError};
 use crate::state::{EngineWish, MemberWish};
@@ -32,13 +33,14 @@ use crate::supervise::Plane;
 /// Deadline of attaching to a replica.
 pub(super) const ATTACH_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Who an engine is: the volume, the epoch and the instance.
+/// Who an engine is: the volume, the epoch and the instance; and by what it proves that.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) volume: String,
     pub(super) epoch: u64,
     pub(super) instance: String,
     pub(super) lineage: String,
+    pub(super) keys: Keys,
 }
 
 impl Identity {
@@ -55,6 +57,7 @@ impl Identity {
             lineage: self.lineage.clone(),
             expected: None,
             head: None,
+            keys: self.keys.clone(),
         }
     }
 }
@@ -109,7 +112,8 @@ pub(super) async fn attach(
     identity: &Identity,
     member: &MemberWish,
     plane_instance: &str,
-) -> Result<bool, RpcError> {
+    peers: &Peers,
+) -> Result<bool, AgentError> {
     let client = &plane.client;
     let name = controller_name(identity, &member.replica);
     client.bdev_nvme_detach_controller(&name).await?;
@@ -134,14 +138,15 @@ pub(super) async fn attach(
         // The mirror itself sends again what is still wanted; done twice it would be a ghost write.
         addax_no_replay: plane.has_mirror(),
     };
-    let devices = client.bdev_nvme_attach_controller(&params, ATTACH_DEADLINE).await?;
+    let keys = identity.keys.towards(peers.is_local(&member.replica));
+    let devices = plane.attach(&params, &keys, ATTACH_DEADLINE).await?;
     let expected = leg_bdev(identity, &member.replica);
     if devices.contains(&expected) {
         return Ok(devices.contains(&meta_bdev(identity, &member.replica)));
     }
     client.bdev_nvme_detach_controller(&params.name).await?;
     let reason = format!("controller {} has devices {devices:?}, not {expected}", params.name);
-    Err(RpcError::Answer { method: "bdev_nvme_attach_controller".to_owned(), reason })
+    Err(RpcError::Answer { method: "bdev_nvme_attach_controller".to_owned(), reason }.into())
 }
 
 /// Ends the connection to a replica.
@@ -242,7 +247,9 @@ async fn set_hosts(client: &Client, nqn: &str, has: &BTreeSet<String>, wanted: &
         client.nvmf_subsystem_remove_host(nqn, host, DRAIN_DEADLINE).await?;
     }
     for host in wanted.iter().collect::<BTreeSet<_>>().into_iter().filter(|host| !has.contains(*host)) {
-        client.nvmf_subsystem_add_host(nqn, host).await?;
+        client
+            .call("nvmf_subsystem_add_host", serde_json::json!({"nqn": nqn, "host": host}), crate::rpc::CALL_DEADLINE)
+            .await?;
     }
     Ok(())
 }

@@ -43,6 +43,7 @@ use uuid::Uuid;
 use crate::arbiter::Arbiter;
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
+use crate::keys::Keys;
 use crate::machine::Machine;
 use crate::replica::check_size;
 use crate::rpc::MirrorOptions;
@@ -452,11 +453,9 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         members,
         allowed_hosts: request.allowed_hosts,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
-        instances: Vec::new(),
-        own_port: None,
+        leg_keys: Keys::generate(request.encrypted_legs)?,
         image: request.image,
-        served: None,
-        must_detach: BTreeSet::new(),
+        ..EngineWish::default()
     })
 }
 

@@ -278,6 +278,7 @@ impl<'a> Run<'a> {
             epoch,
             instance: self.attempt.instance.clone(),
             lineage: config.lineage.as_str().to_owned(),
+            keys: self.attempt.wish.borrow().leg_keys.clone(),
         }
     }
 
@@ -342,7 +343,7 @@ async fn promote_and_attach(
     let promoted = attempt.peers.promote(&member, promotion).await?;
     let (volatile, instance) = (promoted.volatile, power_instance(&promoted));
     let plane = promoted.data_plane_instance;
-    let attached = build::attach(&attempt.plane, identity, &member, &plane).await;
+    let attached = build::attach(&attempt.plane, identity, &member, &plane, &attempt.peers).await;
     let has_meta = attached.map_err(|error| {
         tracing::warn!(volume = %identity.volume, replica, %error, "promoted, but cannot be connected");
         PromoteError::Unreachable
@@ -395,6 +396,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         epoch: config.epoch.0,
         instance: attempt.instance.clone(),
         lineage: config.lineage.as_str().to_owned(),
+        keys: wish.leg_keys.clone(),
     };
     let leg = |leg: &mirror_core::LegInit| LegParams {
         replica: leg.replica.as_str().to_owned(),

@@ -54,6 +54,7 @@ impl Peers {
     /// See [`PromoteError`].
     pub async fn promote(&self, member: &MemberWish, promotion: Promotion) -> Result<pb::Replica, PromoteError> {
         if self.is_local(&member.replica) {
+            let promotion = Promotion { keys: promotion.keys.towards(true), ..promotion };
             return self.local.promote(&member.replica, promotion).await.map_err(|error| local_error(&error));
         }
         let request = pb::PromoteReplicaRequest {
@@ -66,6 +67,7 @@ impl Peers {
             head: promotion.head.as_ref().map(|wish| wish.head.clone()),
             head_of: promotion.head.as_ref().map(|wish| wish.of.clone()).unwrap_or_default(),
             member: promotion.head.as_ref().is_some_and(|wish| wish.member),
+            keys: Some(promotion.keys.to_message()),
         };
         let mut client = self.client(&member.agent)?;
         let call = tokio::time::timeout(CALL_DEADLINE, client.promote_replica(request));
@@ -178,6 +180,7 @@ impl Peers {
             host_nqn: request.host,
             first_byte: request.first,
             max_bytes: request.most,
+            keys: Some(request.keys.to_message()),
         };
         let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         // The caller has the deadline.

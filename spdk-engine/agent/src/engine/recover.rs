@@ -44,6 +44,7 @@ use super::build::{self, Identity};
 use super::{EngineContext, Engines, invalid, parse_member};
 use crate::arbiter::{Concluded, Conclusion, History, config_to_record};
 use crate::error::AgentError;
+use crate::keys::Keys;
 use crate::state::MemberWish;
 use crate::supervise::Plane;
 
@@ -481,9 +482,12 @@ impl Work<'_> {
             epoch: epoch.0,
             instance: self.author.as_str().to_owned(),
             lineage: self.lineage.as_str().to_owned(),
+            // Only superblocks are read.
+            keys: Keys::generate(false).map_err(|error| error.to_string())?,
         };
         let promoted = self.promote(member, &identity).await.map_err(|error| format!("not fenced: {error}"))?;
-        let attached = build::attach(self.plane, &identity, member, &promoted.data_plane_instance).await;
+        let attached =
+            build::attach(self.plane, &identity, member, &promoted.data_plane_instance, &self.context.peers).await;
         if !attached.map_err(|error| format!("not connected: {error}"))? {
             return Ok(None);
         }

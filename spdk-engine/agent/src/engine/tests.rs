@@ -561,6 +561,7 @@ async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_
         lineage: "l".to_owned(),
         expected: None,
         head: None,
+        keys: Default::default(),
     };
     cluster.nodes[1].services.replicas.promote(NAMES[1], promotion).await.unwrap();
     {
@@ -585,6 +586,7 @@ async fn rule_01_a_promote_that_expects_another_instance_changes_nothing() {
         lineage: "l".to_owned(),
         expected: Some(expected.to_owned()),
         head: None,
+        keys: Default::default(),
     };
     let replicas = &cluster.nodes[0].services.replicas;
     let refused = replicas.promote(NAMES[0], promotion("b0")).await;

@@ -29,6 +29,7 @@ use super::export::serial;
 use crate::disk::ReadyDisk;
 use crate::engine::Peers;
 use crate::error::AgentError;
+use crate::keys::Keys;
 use crate::rpc::{AttachParams, DifferencePart, Listener, NewSubsystem};
 
 /// Before a failure is told, and so before the next attempt.
@@ -64,6 +65,8 @@ pub struct CopyRequest {
     pub size: u64,
     /// Who has it.
     pub holders: Vec<Holder>,
+    /// Whether it crosses the wire by TLS.
+    pub encrypted: bool,
 }
 
 /// A part that another agent asks for.
@@ -79,6 +82,8 @@ pub struct PartRequest {
     pub nqn: String,
     /// To connect as.
     pub host: String,
+    /// To connect with.
+    pub keys: Keys,
     /// Where the part begins.
     pub first: u64,
     /// Bytes to copy.
@@ -175,8 +180,9 @@ impl Copy {
         progress: &watch::Sender<Progress>,
     ) -> Result<(), AgentError> {
         let host = copy_host_nqn(&Uuid::new_v4().to_string());
-        self.export(&host).await?;
-        let copied = self.copy_parts(holder, peers, &host, progress).await;
+        let keys = Keys::generate(self.request.encrypted)?.towards(peers.is_local(&holder.replica));
+        self.export(&host, &keys).await?;
+        let copied = self.copy_parts(holder, peers, (&host, &keys), progress).await;
         self.disk.plane.client.nvmf_delete_subsystem(&copy_nqn(&self.replica)).await?;
         copied
     }
@@ -191,7 +197,7 @@ impl Copy {
     }
 
     /// Lets just that host write the lvol.
-    async fn export(&self, host: &str) -> Result<(), AgentError> {
+    async fn export(&self, host: &str, keys: &Keys) -> Result<(), AgentError> {
         let (client, nqn) = (&self.disk.plane.client, copy_nqn(&self.replica));
         // Of an earlier attempt, whose source may still write.
         client.nvmf_delete_subsystem(&nqn).await?;
@@ -201,14 +207,14 @@ impl Copy {
         let uuid = Uuid::new_v5(&self.lvol, b"copy");
         client.nvmf_subsystem_add_ns(&nqn, 1, &self.lvol.to_string(), uuid).await?;
         client.nvmf_subsystem_add_listener(&nqn, &Listener::tcp(self.address)).await?;
-        Ok(client.nvmf_subsystem_add_host(&nqn, host).await?)
+        self.disk.plane.add_host(&nqn, host, keys).await
     }
 
     async fn copy_parts(
         &mut self,
         holder: &Holder,
         peers: &Peers,
-        host: &str,
+        (host, keys): (&str, &Keys),
         progress: &watch::Sender<Progress>,
     ) -> Result<(), AgentError> {
         let mut most = PART_MIN;
@@ -220,6 +226,7 @@ impl Copy {
                 target: self.address,
                 nqn: copy_nqn(&self.replica),
                 host: host.to_owned(),
+                keys: keys.clone(),
                 first: self.done,
                 most,
             };
@@ -288,8 +295,8 @@ pub(super) async fn send(
         first_cluster: request.first / cluster,
         max_clusters: request.most.div_ceil(cluster).max(1),
     };
-    let sent = match client.bdev_nvme_attach_controller(&params, ATTACH_DEADLINE).await {
-        Ok(_) => client.addax_lvol_copy_difference(&part, PART_DEADLINE).await,
+    let sent = match disk.plane.attach(&params, &request.keys, ATTACH_DEADLINE).await {
+        Ok(_) => client.addax_lvol_copy_difference(&part, PART_DEADLINE).await.map_err(AgentError::from),
         Err(error) => Err(error),
     };
     // Also a call that hangs ends by this.

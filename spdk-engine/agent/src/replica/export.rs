@@ -97,11 +97,6 @@ pub(super) async fn drain_all(plane: &Plane, replica: &str) -> Result<(), AgentE
     drain(&plane.client, &nqn, found.hosts(), None).await
 }
 
-/// Lets one host in.
-pub(super) async fn allow(plane: &Plane, replica: &str, host: &str) -> Result<(), AgentError> {
-    Ok(plane.client.nvmf_subsystem_add_host(&replica_nqn(replica), host).await?)
-}
-
 /// Ends all sessions but those of `keep`. Sessions of hosts that were removed before count too: an agent that was killed
 /// between removing a host and the end of its sessions must not forget them.
 async fn drain(client: &Client, nqn: &str, hosts: BTreeSet<String>, keep: Option<&str>) -> Result<(), AgentError> {

@@ -37,6 +37,7 @@ use crate::disk::{CLUSTER_BYTES, Disks};
 use crate::engine::Peers;
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
+use crate::keys::Keys;
 use crate::machine::Machine;
 use crate::state::{self, ReplicaSource};
 use crate::supervise::PlaneStatus;
@@ -85,6 +86,8 @@ pub struct Promotion {
     pub expected: Option<String>,
     /// What it is to serve from now on; `None` leaves that as it is.
     pub head: Option<HeadWish>,
+    /// What the engine has to show when it connects.
+    pub keys: Keys,
 }
 
 /// What a promoted replica is to serve.

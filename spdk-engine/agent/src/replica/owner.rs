@@ -529,6 +529,7 @@ impl Owner {
     async fn promote(&mut self, promotion: Promotion) -> Result<pb::Replica, AgentError> {
         self.check_promotion(&promotion)?;
         let plane = self.require_disk()?.plane.clone();
+        plane.check_can_demand(&promotion.keys)?;
         self.settle().await;
         let record = self.check_promotion(&promotion)?;
         let (_, instance) = self.power();
@@ -562,7 +563,7 @@ impl Owner {
             self.export_anew().await?;
         }
         let host = host_nqn(&promotion.volume, promotion.epoch, &promotion.instance);
-        export::allow(&plane, &self.name, &host).await?;
+        plane.add_host(&replica_nqn(&self.name), &host, &promotion.keys).await?;
         tracing::info!(replica = %self.name, epoch = promotion.epoch, instance = %promotion.instance, "promoted");
         self.tell();
         Ok(self.describe())

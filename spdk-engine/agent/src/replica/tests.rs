@@ -114,6 +114,7 @@ pub(super) fn superblock(replica: &str, number: u64, lineage: &str) -> Superbloc
 
 fn promotion(epoch: u64, instance: &str) -> Promotion {
     Promotion {
+        keys: Default::default(),
         volume: "v".to_owned(),
         epoch,
         instance: instance.to_owned(),

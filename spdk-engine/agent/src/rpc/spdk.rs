@@ -23,6 +23,10 @@ const SLACK: Duration = Duration::from_secs(2);
 /// Subsystems that a stock data plane has room for: one for each volume and for each replica of a node.
 const SUBSYSTEMS: u32 = 1 << 14;
 
+/// DH groups of connections to replicas. An exchange protects keys that can be guessed, which these cannot; it would cost every
+/// queue a tenth of a second, while hosts wait.
+const LEG_GROUPS: [&str; 1] = ["null"];
+
 /// Deadline of the start of a data plane's parts.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -224,13 +228,22 @@ impl Client {
     /// See [`RpcError`].
     pub async fn set_stock_options(&self) -> Result<(), RpcError> {
         self.call("bdev_set_options", json!({"bdev_auto_examine": false}), CALL_DEADLINE).await?;
-        self.call("bdev_nvme_set_options", json!({"bdev_retry_count": 0}), CALL_DEADLINE).await?;
+        let initiator = json!({"bdev_retry_count": 0, "dhchap_dhgroups": LEG_GROUPS});
+        self.call("bdev_nvme_set_options", initiator, CALL_DEADLINE).await?;
         // By itself it has room for 1024. It takes the number once, so a refusal says that it was told before.
         let room = json!({"max_subsystems": SUBSYSTEMS});
         match self.call("nvmf_set_max_subsystems", room, CALL_DEADLINE).await {
             Ok(_) | Err(RpcError::Method { .. }) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    /// What the bundled data plane is told before it starts.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn set_own_options(&self) -> Result<(), RpcError> {
+        self.call("bdev_nvme_set_options", json!({"dhchap_dhgroups": LEG_GROUPS}), CALL_DEADLINE).await.map(drop)
     }
 
     /// Whether it has the options of [`Self::set_stock_options`]; of one that does not tell, no.
@@ -405,14 +418,6 @@ impl Client {
         self.call("nvmf_subsystem_listener_set_ana_state", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Lets a host in.
-    ///
-    /// # Errors
-    /// See [`RpcError`].
-    pub async fn nvmf_subsystem_add_host(&self, nqn: &str, host: &str) -> Result<(), RpcError> {
-        self.call("nvmf_subsystem_add_host", json!({"nqn": nqn, "host": host}), CALL_DEADLINE).await.map(drop)
-    }
-
     /// Takes a host from the allow-list and waits until its sessions are drained, at most `drain`.
     ///
     /// # Errors
@@ -439,21 +444,6 @@ impl Client {
         let qpairs: Vec<Controller> =
             self.call_as("nvmf_subsystem_get_qpairs", json!({"nqn": nqn}), CALL_DEADLINE).await?;
         Ok(qpairs.into_iter().map(|qpair| qpair.hostnqn).collect())
-    }
-
-    /// Connects to a remote subsystem; the names of its devices.
-    ///
-    /// # Errors
-    /// See [`RpcError`].
-    pub async fn bdev_nvme_attach_controller(
-        &self,
-        params: &AttachParams,
-        deadline: Duration,
-    ) -> Result<Vec<String>, RpcError> {
-        let method = "bdev_nvme_attach_controller";
-        let value = serde_json::to_value(params)
-            .map_err(|error| RpcError::Answer { method: method.to_owned(), reason: error.to_string() })?;
-        self.call_as(method, value, deadline).await
     }
 
     /// Ends a connection to a remote subsystem; absent is fine.

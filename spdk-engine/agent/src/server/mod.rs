@@ -27,6 +27,7 @@ use crate::engine::Engines;
 use crate::engine::RevertRequest;
 use crate::error::{AgentError, blocking};
 use crate::hub::Hub;
+use crate::keys::Keys;
 use crate::replica::{
     CopyRequest, HeadRequest, HeadWish, Holder, PartRequest, Permit, Promotion, Replicas, SnapshotRequest,
 };
@@ -79,9 +80,9 @@ fn parse_base(value: &str) -> Result<Option<Uuid>, AgentError> {
 }
 
 fn parse_copy(request: pb::CopySnapshotRequest) -> Result<(String, CopyRequest), AgentError> {
-    let pb::CopySnapshotRequest { name, snapshot, base, size_bytes: size, holders } = request;
+    let pb::CopySnapshotRequest { name, snapshot, base, size_bytes: size, holders, encrypted } = request;
     let holders = holders.into_iter().map(|pb::SnapshotHolder { replica, agent }| Holder { replica, agent }).collect();
-    Ok((name, CopyRequest { snapshot: parse_snapshot(&snapshot)?, base: parse_base(&base)?, size, holders }))
+    Ok((name, CopyRequest { snapshot: parse_snapshot(&snapshot)?, base: parse_base(&base)?, size, holders, encrypted }))
 }
 
 fn parse_part(request: pb::SendSnapshotRequest) -> Result<(String, PartRequest), AgentError> {
@@ -96,6 +97,7 @@ fn parse_part(request: pb::SendSnapshotRequest) -> Result<(String, PartRequest),
         target: SocketAddr::new(ip, port),
         nqn,
         host: request.host_nqn,
+        keys: Keys::parse(request.keys.unwrap_or_default())?,
         first: request.first_byte,
         most: request.max_bytes,
     };
@@ -155,7 +157,12 @@ impl pb::replicas_server::Replicas for Services {
 
     async fn promote_replica(&self, request: Request<pb::PromoteReplicaRequest>) -> Answer<pb::Replica> {
         let request = request.into_inner();
+        let keys = match Keys::parse(request.keys.unwrap_or_default()) {
+            Ok(keys) => keys,
+            Err(error) => return answer(Err(error)),
+        };
         let promotion = Promotion {
+            keys,
             volume: request.volume,
             epoch: request.epoch,
             instance: request.engine_instance,

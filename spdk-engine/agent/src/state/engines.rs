@@ -15,6 +15,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::slots::{Slots, SlotsError};
+use crate::keys::Keys;
 use crate::rpc::MirrorOptions;
 
 /// Instances remembered per volume; older ones cannot be at the arbiter any more, as each opens on top of the last.
@@ -37,7 +38,7 @@ pub struct MemberWish {
 }
 
 /// An engine that a manager asked for.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EngineWish {
     /// The volume.
@@ -53,6 +54,9 @@ pub struct EngineWish {
     /// What the volume has chosen.
     #[serde(default)]
     pub options: MirrorOptions,
+    /// By which all engines of this attachment and their replicas prove themselves to each other.
+    #[serde(default)]
+    pub leg_keys: Keys,
     /// The port of the process of its own; `None` in the node's process.
     #[serde(default)]
     pub own_port: Option<u16>,
@@ -169,17 +173,11 @@ mod tests {
     #[test]
     fn rule_01_a_host_that_must_detach_is_let_in_again_once_it_was_not_wanted() {
         let mut wish = EngineWish {
-            own_port: None,
-            image: String::new(),
             volume: "v".to_owned(),
             size: 1,
-            uuid: uuid::Uuid::nil(),
-            members: BTreeMap::new(),
-            options: MirrorOptions::default(),
             allowed_hosts: vec!["h1".to_owned(), "h2".to_owned()],
-            instances: Vec::new(),
-            served: None,
             must_detach: ["h1".to_owned(), "h2".to_owned()].into(),
+            ..EngineWish::default()
         };
         wish.allowed_hosts = vec!["h2".to_owned(), "h3".to_owned()];
         wish.forget_detached();
@@ -193,17 +191,11 @@ mod tests {
     fn wishes_survive_and_go() {
         let dir = tempfile::tempdir().unwrap();
         let mut wish = EngineWish {
-            own_port: None,
-            image: String::new(),
             volume: "v".to_owned(),
             size: 1,
             uuid: uuid::Uuid::new_v4(),
-            members: BTreeMap::new(),
-            options: MirrorOptions::default(),
             allowed_hosts: vec!["h".to_owned()],
-            instances: Vec::new(),
-            served: None,
-            must_detach: BTreeSet::new(),
+            ..EngineWish::default()
         };
         (0..20).for_each(|n| wish.remember(&n.to_string()));
         assert_eq!(wish.instances.len(), INSTANCES_MAX);

@@ -11,6 +11,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
@@ -122,7 +123,10 @@ impl Slots {
         crate::steps::before("state");
         let sequence = self.sequence + 1;
         let path = self.path(self.next);
-        let mut file = File::create(&path).map_err(io_error(&path))?;
+        // Some records hold keys.
+        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        let mut file = file.map_err(io_error(&path))?;
+        file.set_permissions(std::fs::Permissions::from_mode(0o600)).map_err(io_error(&path))?;
         file.write_all(&encode(sequence, payload)).map_err(io_error(&path))?;
         file.sync_all().map_err(io_error(&path))?;
         sync_folder(&self.folder)?;

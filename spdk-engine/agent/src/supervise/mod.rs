@@ -42,6 +42,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::keys::Lent;
 use crate::rpc::{Client, RpcError};
 use choice::Choice;
 use process::ProcessId;
@@ -114,6 +115,7 @@ pub struct Plane {
     /// The process.
     pub process: ProcessId,
     methods: BTreeSet<String>,
+    pub(crate) lent: Lent,
 }
 
 impl Plane {
@@ -412,6 +414,8 @@ impl Supervisor {
             if client.rpc_get_current_methods().await?.contains("framework_start_init") {
                 if is_stock {
                     client.set_stock_options().await?;
+                } else {
+                    client.set_own_options().await?;
                 }
                 client.framework_start_init().await?;
             }
@@ -436,7 +440,9 @@ impl Supervisor {
                 }
             }
             let socket = self.config.socket.clone();
-            Ok(Plane { client, socket, instance, version, process, methods })
+            let plane = Plane { client, socket, instance, version, process, methods, lent: Lent::default() };
+            plane.sweep_keys().await;
+            Ok(plane)
         };
         match timeout(self.config.start_deadline, greeting).await {
             Ok(Ok(plane)) => Ok(plane),

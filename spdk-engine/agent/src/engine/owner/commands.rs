@@ -76,6 +76,10 @@ impl Owner {
         }
         let EngineWish { instances, served, must_detach, own_port, .. } = self.wish.clone();
         let mut wish = EngineWish { instances, served, must_detach, own_port, ..asked };
+        // A mirror that runs, or is found running, connects again with the keys that it has.
+        if !matches!(self.phase, Phase::Lost(_)) {
+            wish.leg_keys = self.wish.leg_keys.clone();
+        }
         wish.forget_detached();
         // A replica that still has a leg or a place in the record stays known even if the manager leaves it out.
         if let Phase::Open(open) = &self.phase {

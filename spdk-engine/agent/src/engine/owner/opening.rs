@@ -187,6 +187,7 @@ impl Owner {
             epoch: config.epoch.0,
             instance: config.engine_instance.as_str().to_owned(),
             lineage: config.lineage.as_str().to_owned(),
+            keys: self.wish.leg_keys.clone(),
         };
         tracing::info!(volume = %self.wish.volume, epoch = identity.epoch, "adopting a mirror that runs");
         self.asked = false;

@@ -217,7 +217,7 @@ impl Owner {
         let client = &open.plane.client;
         let power = power_instance(&promoted);
         let instance = promoted.data_plane_instance;
-        let has_meta = build::attach(&open.plane, &open.identity, member, &instance).await?;
+        let has_meta = build::attach(&open.plane, &open.identity, member, &instance, &self.context.peers).await?;
         let leg = LegParams {
             replica: member.replica.clone(),
             bdev_name: build::leg_bdev(&open.identity, &member.replica),

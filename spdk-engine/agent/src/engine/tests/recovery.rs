@@ -280,6 +280,7 @@ async fn a_replica_that_has_outrun_the_record_shows_that_the_record_is_old() {
             lineage,
             expected: None,
             head: None,
+            keys: Default::default(),
         };
         node.services.replicas.promote(&name, promotion).await.unwrap();
     }

@@ -20,7 +20,8 @@ async fn pair() -> Node {
 
 async fn copy(node: &Node, name: &str) -> Result<(), AgentError> {
     let holder = Holder { replica: "v-r-1".to_owned(), agent: "127.0.0.1:1".to_owned() };
-    let request = CopyRequest { snapshot: SNAPSHOT, base: None, size: 3 << 20, holders: vec![holder] };
+    let request =
+        CopyRequest { snapshot: SNAPSHOT, base: None, size: 3 << 20, holders: vec![holder], encrypted: false };
     node.replicas.copy_snapshot(name, request, Peers::new(node.replicas.clone(), None)).await
 }
 

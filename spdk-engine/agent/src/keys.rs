@@ -1,0 +1,336 @@
+//! Keys of NVMe/TCP connections, and their one way into a data plane.
+//!
+//! *What it is.* [`Keys`] are what one host shares with one subsystem. A data plane takes keys only by the names of files in its
+//! keyring, so they are *lent*: written beside its socket, named in one call, and removed as soon as it does not need them. The
+//! bundled data plane has read them when the call is answered; a stock one reads them for every connection, and counts their uses.
+//!
+//! *Invariants.* No key is in a log, an error, an argument of a process or a call. Files with keys are their owner's alone.
+//!
+//! *When things fail.* What a call that was given up has left is removed when the data plane is next greeted.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use addax_proto::engine_v1 as pb;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use crc_fast::{CrcAlgorithm, checksum};
+use ring::rand::SystemRandom;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use uuid::Uuid;
+use zeroize::Zeroizing;
+
+use crate::error::{AgentError, blocking};
+use crate::rpc::{AttachParams, CALL_DEADLINE, RpcError};
+use crate::supervise::Plane;
+
+/// Begins the name of every key that is lent.
+const PREFIX: &str = "addax-key-";
+
+/// The text of a key.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Key(Zeroizing<String>);
+
+impl std::fmt::Debug for Key {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Key")
+    }
+}
+
+impl Key {
+    /// A new secret for DH-HMAC-CHAP (Base 2.0, 8.13.5.8).
+    ///
+    /// # Errors
+    /// When the system gives no random numbers.
+    pub fn new_dhchap() -> Result<Self, AgentError> {
+        Self::random("DHHC-1:00")
+    }
+
+    /// A new PSK for TLS, in the interchange format (TCP 1.0, 3.6.1.5).
+    ///
+    /// # Errors
+    /// When the system gives no random numbers.
+    pub fn new_psk() -> Result<Self, AgentError> {
+        Self::random("NVMeTLSkey-1:01")
+    }
+
+    fn random(kind: &str) -> Result<Self, AgentError> {
+        let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
+        let random = random.map_err(|_| AgentError::Internal("the system gives no random numbers".to_owned()))?;
+        let bytes = Zeroizing::new(random.expose());
+        let crc = checksum(CrcAlgorithm::Crc32IsoHdlc, &*bytes).to_le_bytes();
+        let both = Zeroizing::new([&bytes[..], &crc[..4]].concat());
+        Ok(Self(format!("{kind}:{}:", STANDARD.encode(&*both)).into()))
+    }
+
+    /// For those who have to know it.
+    pub fn text(&self) -> &str {
+        &self.0
+    }
+}
+
+/// What one host shares with one subsystem; by default nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Keys {
+    /// By which the host proves itself.
+    pub dhchap: Option<Key>,
+    /// By which the target proves itself.
+    pub dhchap_ctrlr: Option<Key>,
+    /// By which all is encrypted.
+    pub psk: Option<Key>,
+}
+
+impl Keys {
+    /// New ones by which both ends prove themselves.
+    ///
+    /// # Errors
+    /// When the system gives no random numbers.
+    pub fn generate(encrypted: bool) -> Result<Self, AgentError> {
+        let psk = encrypted.then(Key::new_psk).transpose()?;
+        Ok(Self { dhchap: Some(Key::new_dhchap()?), dhchap_ctrlr: Some(Key::new_dhchap()?), psk })
+    }
+
+    /// Those for a connection to this node, if `is_local`: that one crosses no wire, and is not encrypted.
+    pub fn towards(&self, is_local: bool) -> Self {
+        Self { psk: self.psk.clone().filter(|_| !is_local), ..self.clone() }
+    }
+
+    /// Checks the texts; white space around them is dropped.
+    ///
+    /// # Errors
+    /// [`AgentError::Invalid`], which does not repeat any of them.
+    pub fn parse(keys: pb::Keys) -> Result<Self, AgentError> {
+        let key = |text: String| {
+            let text = Zeroizing::new(text);
+            Some(text.trim()).filter(|text| !text.is_empty()).map(|text| Key(text.to_owned().into()))
+        };
+        let keys = Self { dhchap: key(keys.dhchap), dhchap_ctrlr: key(keys.dhchap_ctrlr), psk: key(keys.psk) };
+        let invalid = |field, allowed: String| AgentError::Invalid { field, value: "not shown".to_owned(), allowed };
+        for (field, key) in [("dhchapKey", &keys.dhchap), ("dhchapCtrlrKey", &keys.dhchap_ctrlr)] {
+            let parsed = key.as_ref().map(|key| nvme_auth::Secret::parse(key.text().as_bytes())).transpose();
+            parsed.map_err(|error| invalid(field, error.to_string()))?;
+        }
+        if keys.dhchap.is_none() && keys.dhchap_ctrlr.is_some() {
+            return Err(invalid("dhchapCtrlrKey", "it is allowed only with a dhchapKey".to_owned()));
+        }
+        Ok(keys)
+    }
+
+    /// For another agent.
+    pub fn to_message(&self) -> pb::Keys {
+        let text = |key: &Option<Key>| key.as_ref().map(|key| key.text().to_owned()).unwrap_or_default();
+        pb::Keys { dhchap: text(&self.dhchap), dhchap_ctrlr: text(&self.dhchap_ctrlr), psk: text(&self.psk) }
+    }
+
+    /// Each with the parameter that names it.
+    fn by_parameter(&self) -> impl Iterator<Item = (&'static str, &Key)> {
+        let all = [("dhchap_key", &self.dhchap), ("dhchap_ctrlr_key", &self.dhchap_ctrlr), ("psk", &self.psk)];
+        all.into_iter().filter_map(|(parameter, key)| Some((parameter, key.as_ref()?)))
+    }
+}
+
+/// The names of the keys of calls that are under way.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lent(Arc<Mutex<BTreeSet<String>>>);
+
+impl Lent {
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Holds a name in [`Lent`], also for a call that is given up.
+struct Loan<'a> {
+    lent: &'a Lent,
+    name: String,
+}
+
+impl Drop for Loan<'_> {
+    fn drop(&mut self) {
+        self.lent.lock().remove(&self.name);
+    }
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    name: String,
+    /// The keyring itself counts as one.
+    refcnt: u32,
+}
+
+impl Plane {
+    /// Lets a host in, if it shows the keys.
+    ///
+    /// # Errors
+    /// See [`Self::check_can_demand`]; the data plane's.
+    pub async fn add_host(&self, nqn: &str, host: &str, keys: &Keys) -> Result<(), AgentError> {
+        self.check_can_demand(keys)?;
+        let params = json!({"nqn": nqn, "host": host});
+        self.call_with("nvmf_subsystem_add_host", params, keys, CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Connects to a remote subsystem; the names of its devices.
+    ///
+    /// # Errors
+    /// The data plane's.
+    pub async fn attach(
+        &self,
+        params: &AttachParams,
+        keys: &Keys,
+        deadline: Duration,
+    ) -> Result<Vec<String>, AgentError> {
+        let method = "bdev_nvme_attach_controller";
+        let devices = self.call_with(method, json!(params), keys, deadline).await?;
+        let unexpected =
+            |error: serde_json::Error| RpcError::Answer { method: method.to_owned(), reason: error.to_string() };
+        Ok(serde_json::from_value(devices).map_err(unexpected)?)
+    }
+
+    /// Whether it can demand the keys of a host.
+    ///
+    /// # Errors
+    /// [`AgentError::Forbidden`] for a PSK on a stock data plane, whose ports are for TLS or for plain connections, never for both:
+    /// it would take the key, and let the host in without it.
+    pub fn check_can_demand(&self, keys: &Keys) -> Result<(), AgentError> {
+        match keys.psk.is_some() && !self.is_own() {
+            true => Err(AgentError::Forbidden(format!("the data plane ({}) cannot demand TLS", self.version))),
+            false => Ok(()),
+        }
+    }
+
+    async fn call_with(
+        &self,
+        method: &str,
+        mut params: Value,
+        keys: &Keys,
+        deadline: Duration,
+    ) -> Result<Value, AgentError> {
+        let mut loans = Vec::new();
+        let call = async {
+            for (parameter, key) in keys.by_parameter() {
+                let name = format!("{PREFIX}{}", Uuid::new_v4().simple());
+                self.lent.lock().insert(name.clone());
+                loans.push(Loan { lent: &self.lent, name: name.clone() });
+                self.add_key(&name, key.clone()).await?;
+                params[parameter] = name.into();
+            }
+            Ok(self.client.call(method, params, deadline).await?)
+        };
+        let answer = call.await;
+        if self.is_own() {
+            for loan in &loans {
+                self.remove_key(&loan.name).await;
+            }
+        } else if !loans.is_empty() {
+            drop(loans);
+            self.sweep_keys().await;
+        }
+        answer
+    }
+
+    fn key_file(&self, name: &str) -> PathBuf {
+        std::path::absolute(&self.socket).unwrap_or_else(|_| self.socket.clone()).with_added_extension(name)
+    }
+
+    async fn add_key(&self, name: &str, key: Key) -> Result<(), AgentError> {
+        let path = self.key_file(name);
+        let params = json!({"name": name, "path": path.display().to_string()});
+        let write = move || {
+            let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path);
+            let written = file.and_then(|mut file| file.write_all(key.text().as_bytes()));
+            written.map_err(|error| AgentError::Unavailable(format!("cannot write {}: {error}", path.display())))
+        };
+        blocking(write).await??;
+        Ok(self.client.call("keyring_file_add_key", params, CALL_DEADLINE).await.map(drop)?)
+    }
+
+    async fn remove_key(&self, name: &str) {
+        // It may never have been added, or to a process that is gone; a name without its file gives nothing away.
+        let _ = self.client.call("keyring_file_remove_key", json!({"name": name}), CALL_DEADLINE).await;
+        if let Err(error) = tokio::fs::remove_file(self.key_file(name)).await
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(%error, name, "the file of a key is left");
+        }
+    }
+
+    /// Removes the keys that neither a call nor the data plane uses; what it cannot, the next time.
+    pub(crate) async fn sweep_keys(&self) {
+        let socket = self.key_file("");
+        let list = move || {
+            let files = std::fs::read_dir(socket.with_file_name(".")).into_iter().flatten().flatten();
+            let own = files.map(|file| file.path()).filter(|path| path.with_extension("") == socket);
+            own.filter_map(|path| Some(path.extension()?.to_str()?.to_owned())).collect::<Vec<_>>()
+        };
+        let mut names = blocking(list).await.unwrap_or_default();
+        // In this order: a call that is over before the uses are read has been counted in them.
+        names.retain(|name| name.starts_with(PREFIX) && !self.lent.lock().contains(name));
+        if names.is_empty() {
+            return;
+        }
+        let listed = self.client.call_as::<Vec<Listed>>("keyring_get_keys", Value::Null, CALL_DEADLINE).await;
+        let Ok(listed) = listed.inspect_err(|error| tracing::warn!(%error, "keys that are not used any more are left"))
+        else {
+            return;
+        };
+        let used: BTreeSet<String> = listed.into_iter().filter(|key| key.refcnt > 1).map(|key| key.name).collect();
+        for name in names.iter().filter(|name| !used.contains(*name)) {
+            self.remove_key(name).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake_plane::{Fabric, FakePlane};
+    use crate::rpc::NewSubsystem;
+    use crate::supervise::tests::greet;
+
+    #[test]
+    fn new_keys_are_well_formed_and_nothing_shows_them() {
+        let keys = Keys::generate(true).unwrap();
+        assert_eq!(Keys::parse(keys.to_message()).unwrap(), keys);
+        assert_ne!(keys.dhchap, keys.dhchap_ctrlr);
+        let mut spoilt = keys.to_message();
+        spoilt.dhchap = spoilt.dhchap.replacen("DHHC-1:00:", "DHHC-1:00:AAAA", 1);
+        let shown = format!("{keys:?} {:?} {}", keys.to_message(), Keys::parse(spoilt).unwrap_err());
+        assert!(shown.contains("dhchapKey"), "{shown}");
+        assert!(keys.by_parameter().all(|(_, key)| !shown.contains(&key.text()[20..40])), "{shown}");
+        assert!(Keys::parse(pb::Keys { dhchap: String::new(), ..keys.to_message() }).is_err());
+    }
+
+    #[tokio::test]
+    async fn keys_lie_in_files_only_while_the_data_plane_needs_them() {
+        for (stock, while_used) in [(false, 0), (true, 2)] {
+            let dir = tempfile::tempdir().unwrap();
+            let fake = FakePlane::serve(dir.path(), stock, Fabric::default());
+            std::fs::write(fake.socket.with_added_extension(format!("{PREFIX}left")), "of a call that was given up")
+                .unwrap();
+            let plane = greet(&fake.socket).await;
+            let files = || {
+                std::fs::read_dir(dir.path())
+                    .unwrap()
+                    .flatten()
+                    .filter(|file| file.path().to_str().unwrap().contains(PREFIX))
+                    .count()
+            };
+            assert_eq!(files(), 0);
+            let new = NewSubsystem { nqn: "s", serial: "1", model: "m", max_namespaces: 1, path: None };
+            plane.client.nvmf_create_subsystem(&new).await.unwrap();
+            for _ in 0..3 {
+                plane.add_host("s", "h", &Keys::generate(false).unwrap()).await.unwrap();
+                assert_eq!((files(), fake.state.lock().unwrap().keyring.len()), (while_used, while_used));
+                plane.client.nvmf_subsystem_remove_host("s", "h", CALL_DEADLINE).await.unwrap();
+            }
+            assert_eq!(plane.add_host("s", "h", &Keys::generate(true).unwrap()).await.is_err(), stock);
+        }
+    }
+}
