@@ -2,11 +2,11 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=addax");
     let files = protox::compile(["addax/engine/v1/engine.proto"], ["."])?;
-    // Counters are passed on as JSON, from the data plane to `addax top`.
+    // Counters are passed on as JSON, from the data plane to `addax top`; limits are kept so by the agent.
     let with_serde = |builder: tonic_prost_build::Builder, message| {
         builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]")
     };
-    ["GetIoStatsResponse", "IoStats", "OpStats"]
+    ["GetIoStatsResponse", "IoStats", "OpStats", "Limits"]
         .into_iter()
         .fold(tonic_prost_build::configure(), with_serde)
         .skip_debug([".addax.engine.v1.Keys"])

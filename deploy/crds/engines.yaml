@@ -56,6 +56,18 @@ spec:
                 - running
                 - stopped
                 type: string
+              encryptedLegs:
+                description: "Whether it reaches the replicas of other nodes by TLS: what the setting said when the volume was attached."
+                type: boolean
+              frontend:
+                description: "How they reach it: what the volume said when it was attached."
+                enum:
+                - nvmf
+                - nbd
+                - ublk
+                - vhost
+                - none
+                type: string
               image:
                 description: The EngineImage of that process; empty for the node's.
                 type: string
@@ -100,6 +112,9 @@ spec:
                   volume's record first.
                 maxProperties: 20
                 type: object
+              reservations:
+                description: "Whether it offers them reservations: what the volume said when it was attached."
+                type: boolean
               size:
                 description: Size of the volume, in bytes.
                 format: int64
@@ -108,6 +123,64 @@ spec:
                 x-kubernetes-validations:
                 - message: size cannot shrink
                   rule: self >= oldSelf
+              terms:
+                description: On what terms they are served.
+                properties:
+                  hostSecrets:
+                    additionalProperties:
+                      type: string
+                    description: By the NQN of a host, the name of the Secret whose keys it has to show.
+                    maxProperties: 128
+                    type: object
+                  qos:
+                    description: The limits.
+                    properties:
+                      burstSeconds:
+                        description: >-
+                          For how many seconds what is not used of these rates is saved up, to be used at
+                          any speed.
+                        format: int32
+                        maximum: 3600.0
+                        minimum: 0.0
+                        type: integer
+                      iops:
+                        description: Reads and writes in a second.
+                        format: int32
+                        maximum: 100000000.0
+                        minimum: 0.0
+                        type: integer
+                      mibPerSecond:
+                        description: MiB that are read and written in a second.
+                        format: int32
+                        maximum: 1000000.0
+                        minimum: 0.0
+                        type: integer
+                      readIops:
+                        description: Reads in a second.
+                        format: int32
+                        maximum: 100000000.0
+                        minimum: 0.0
+                        type: integer
+                      readMibPerSecond:
+                        description: MiB that are read in a second.
+                        format: int32
+                        maximum: 1000000.0
+                        minimum: 0.0
+                        type: integer
+                      writeIops:
+                        description: Writes in a second.
+                        format: int32
+                        maximum: 100000000.0
+                        minimum: 0.0
+                        type: integer
+                      writeMibPerSecond:
+                        description: MiB that are written in a second.
+                        format: int32
+                        maximum: 1000000.0
+                        minimum: 0.0
+                        type: integer
+                    type: object
+                type: object
               uuid:
                 description: UUID of the volume's namespace.
                 type: string
@@ -131,6 +204,9 @@ spec:
             description: What the engine is.
             nullable: true
             properties:
+              accessProblem:
+                description: Why a host is not let in, or not on the terms that are wanted.
+                type: string
               allowedHosts:
                 description: The hosts that may connect now.
                 items:
@@ -233,6 +309,9 @@ spec:
                 type: string
               ownerID:
                 description: The node whose manager acts on this object.
+                type: string
+              path:
+                description: Where a frontend that is for the node itself is.
                 type: string
               recordOld:
                 description: It could not open the volume, since a copy knows more than the record.

@@ -219,6 +219,10 @@ spec:
           rule: >-
             self.metadata.name != 'replica-soft-anti-affinity' || !has(self.spec.value) ||
             self.spec.value == '' || self.spec.value in ['true', 'false']
+        - message: replica-traffic-encryption must be true or false, or empty for the default
+          rule: >-
+            self.metadata.name != 'replica-traffic-encryption' || !has(self.spec.value) ||
+            self.spec.value == '' || self.spec.value in ['true', 'false']
         - message: replica-zone-soft-anti-affinity must be true or false, or empty for the default
           rule: >-
             self.metadata.name != 'replica-zone-soft-anti-affinity' ||

@@ -49,6 +49,13 @@ spec:
                             type: string
                           maxItems: 64
                           type: array
+                        hostSecret:
+                          description: >-
+                            The Secret with the keys that these hosts have to show, unless the volume's
+                            `hostSecrets` names another one.
+                          maxLength: 253
+                          pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                          type: string
                       type: object
                     type:
                       description: Who asks; it decides the priority.

@@ -84,11 +84,24 @@ spec:
                 type: string
               frontend:
                 default: nvmf
-                description: How hosts reach the volume.
+                description: How hosts reach the volume, from its next attachment on.
                 enum:
                 - nvmf
+                - nbd
+                - ublk
+                - vhost
                 - none
                 type: string
+              hostSecrets:
+                additionalProperties:
+                  maxLength: 253
+                  pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
+                  type: string
+                description: |-
+                  By the NQN of a host that may connect, the name of a Secret with the keys that it has to show: `dhchapKey`, and by choice
+                  `dhchapCtrlrKey`, for DH-HMAC-CHAP; `psk` for TLS. Keys that change hold for new connections; those that are there stay.
+                maxProperties: 64
+                type: object
               isolation:
                 description: Which process the engine of a volume runs in.
                 enum:
@@ -132,6 +145,54 @@ spec:
                   for what the setting of that name says.
                 nullable: true
                 type: boolean
+              qos:
+                description: Limits on what hosts ask of it. A change holds at once.
+                properties:
+                  burstSeconds:
+                    description: >-
+                      For how many seconds what is not used of these rates is saved up, to be used at
+                      any speed.
+                    format: int32
+                    maximum: 3600.0
+                    minimum: 0.0
+                    type: integer
+                  iops:
+                    description: Reads and writes in a second.
+                    format: int32
+                    maximum: 100000000.0
+                    minimum: 0.0
+                    type: integer
+                  mibPerSecond:
+                    description: MiB that are read and written in a second.
+                    format: int32
+                    maximum: 1000000.0
+                    minimum: 0.0
+                    type: integer
+                  readIops:
+                    description: Reads in a second.
+                    format: int32
+                    maximum: 100000000.0
+                    minimum: 0.0
+                    type: integer
+                  readMibPerSecond:
+                    description: MiB that are read in a second.
+                    format: int32
+                    maximum: 1000000.0
+                    minimum: 0.0
+                    type: integer
+                  writeIops:
+                    description: Writes in a second.
+                    format: int32
+                    maximum: 100000000.0
+                    minimum: 0.0
+                    type: integer
+                  writeMibPerSecond:
+                    description: MiB that are written in a second.
+                    format: int32
+                    maximum: 1000000.0
+                    minimum: 0.0
+                    type: integer
+                type: object
               recovery:
                 description: >-
                   What an operator asks to be done to the record, once. The answer is in
@@ -209,6 +270,11 @@ spec:
                   Whether two copies may share a zone when there is no other place; absent for
                   what the setting of that name says.
                 nullable: true
+                type: boolean
+              reservations:
+                description: |-
+                  Whether hosts can fence each other by NVMe reservations, from its next attachment on. These go with the volume from engine to
+                  engine, so a change of them needs the API server.
                 type: boolean
               revert:
                 description: >-
@@ -320,6 +386,8 @@ spec:
               rule: self.minInSync <= self.numberOfReplicas
             - message: "engineImage needs a process for the volume alone: isolation cannot be node"
               rule: "!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'"
+            - message: "hostSecrets needs frontend: nvmf; who may use another one is up to the permissions of its file"
+              rule: self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)
             - message: "dataLocality strict-local needs numberOfReplicas: 1"
               rule: self.dataLocality != 'strict-local' || self.numberOfReplicas == 1
             - message: "source cannot change: it is what the volume began as"
@@ -542,6 +610,9 @@ spec:
                   nqn:
                     description: NVMe qualified name of the volume's subsystem.
                     type: string
+                  path:
+                    description: "In place of these three, where it is on its node: the URI for `nbd`, the device for `ublk`, the socket for `vhost`."
+                    type: string
                   traddr:
                     description: IP address of the listener.
                     type: string
@@ -555,9 +626,6 @@ spec:
                     description: UUID of the volume's namespace; it is the same after every attachment.
                     type: string
                 required:
-                - nqn
-                - traddr
-                - trsvcid
                 - uuid
                 type: object
               integrity:
@@ -888,6 +956,54 @@ spec:
                   type: object
                 description: The latest run of each recurring job, by the jobs' names.
                 maxProperties: 64
+                type: object
+              reservations:
+                description: >-
+                  Who is registered with it, and who holds it. Only the agent of the engine that
+                  the record names changes it.
+                nullable: true
+                properties:
+                  generation:
+                    default: 0
+                    description: Raised by registrations and preemptions.
+                    format: int64
+                    maximum: 4294967295.0
+                    minimum: 0.0
+                    type: integer
+                  holder:
+                    description: The identifier of the host that holds it.
+                    nullable: true
+                    type: string
+                  persists:
+                    default: false
+                    description: >-
+                      Whether hosts have asked that they persist through a loss of power. They do
+                      anyway.
+                    type: boolean
+                  registrants:
+                    description: The hosts that are registered.
+                    items:
+                      description: A host that is registered with a volume.
+                      properties:
+                        host:
+                          description: Its identifier.
+                          type: string
+                        key:
+                          description: Its reservation key, as 16 hexadecimal digits.
+                          type: string
+                      required:
+                      - host
+                      - key
+                      type: object
+                    maxItems: 16
+                    type: array
+                  type:
+                    default: 0
+                    description: The type of the reservation, 1 to 6 as in NVMe; 0 while nobody holds the volume.
+                    format: int32
+                    maximum: 6.0
+                    minimum: 0.0
+                    type: integer
                 type: object
               revert:
                 description: The latest revert to a snapshot.

@@ -194,7 +194,7 @@ async fn make(client: Client, number: usize) -> Result<()> {
     let name = format!("v{number:04}");
     let volume = Volume::new(&name, VolumeSpec::with_size(16 << 20));
     Api::namespaced(client.clone(), NAMESPACE).create(&PostParams::default(), &volume).await?;
-    let parameters = TicketParameters { allowed_hosts: vec![HOST.to_owned()] };
+    let parameters = TicketParameters { allowed_hosts: vec![HOST.to_owned()], ..TicketParameters::default() };
     let node_id = format!("node-{}", number % 2 + 1);
     let ticket = Ticket { type_: TicketType::Api, node_id, parameters };
     let spec = VolumeAttachmentSpec { volume: name.clone(), tickets: BTreeMap::from([("bench".to_owned(), ticket)]) };

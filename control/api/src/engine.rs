@@ -6,6 +6,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::access::{Frontend, Terms};
 use crate::condition::Condition;
 use crate::types::{Address, DesiredState, InstanceState, ReplicaAddress, is_default};
 use crate::volume::Consistency;
@@ -63,6 +64,14 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 128), inner(length(min = 1, max = 223)))]
     pub allowed_hosts: Vec<String>,
+
+    /// On what terms they are served.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub terms: Terms,
+
+    /// How they reach it: what the volume said when it was attached.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub frontend: Frontend,
 
     /// UUID of the volume's namespace.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -130,6 +139,14 @@ pub struct EngineStatus {
     /// The hosts that may connect now.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_hosts: Vec<String>,
+
+    /// Why a host is not let in, or not on the terms that are wanted.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub access_problem: String,
+
+    /// Where a frontend that is for the node itself is.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub path: String,
 
     /// It could not open the volume, since a copy knows more than the record.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -16,6 +16,7 @@
 #![allow(clippy::duplicated_attributes)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod access;
 pub mod condition;
 pub mod conversion;
 pub mod engine;

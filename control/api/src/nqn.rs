@@ -6,6 +6,10 @@
 /// The part that every name begins with.
 pub const NQN_PREFIX: &str = "nqn.2026-11.io.addax";
 
+/// Stands among the hosts of an engine for whoever uses a frontend of the node itself, so that all rules about hosts hold for
+/// that one too.
+pub const LOCAL_HOST: &str = "nqn.2026-11.io.addax:host:local";
+
 /// The subsystem of a volume, for hosts.
 pub fn volume_nqn(volume: &str) -> String {
     format!("{NQN_PREFIX}:volume:{volume}")

@@ -6,10 +6,13 @@
 //! lineage is new; the engine instance changes only with a rising epoch; the size never falls; a record, once there,
 //! stays.
 
+use std::collections::BTreeMap;
+
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::access::{Frontend, Qos, SECRET_NAME};
 use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
 use crate::kubernetes::Workload;
@@ -39,6 +42,8 @@ pub const CONDITION_INTACT: &str = "Intact";
 pub const CONDITION_LOCAL: &str = "Local";
 /// Condition: what a change of `isolation` or `engineImage` waits for; absent when the engine is as wanted.
 pub const CONDITION_ENGINE_CURRENT: &str = "EngineCurrent";
+/// Condition: why a host is not let in, or not on the terms that are wanted; absent when all are.
+pub const CONDITION_ACCESSIBLE: &str = "Accessible";
 /// Condition: why a deletion waits.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 /// Condition: the record is in doubt, so nothing is opened; it says what to do. Absent otherwise.
@@ -72,6 +77,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
 #[x_kube(
     validation = Rule::new("self.minInSync <= self.numberOfReplicas").message("minInSync must not be above numberOfReplicas"),
     validation = Rule::new("!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'").message("engineImage needs a process for the volume alone: isolation cannot be node"),
+    validation = Rule::new("self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)").message("hostSecrets needs frontend: nvmf; who may use another one is up to the permissions of its file"),
     validation = Rule::new("self.dataLocality != 'strict-local' || self.numberOfReplicas == 1").message("dataLocality strict-local needs numberOfReplicas: 1"),
     validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change: it is what the volume began as")
 )]
@@ -92,7 +98,7 @@ pub struct VolumeSpec {
     #[schemars(range(min = 1, max = 20))]
     pub number_of_replicas: u32,
 
-    /// How hosts reach the volume.
+    /// How hosts reach the volume, from its next attachment on.
     #[serde(default)]
     pub frontend: Frontend,
 
@@ -107,6 +113,16 @@ pub struct VolumeSpec {
     #[schemars(length(max = 64), inner(length(min = 1, max = 223)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub allowed_hosts: Vec<String>,
+
+    /// By the NQN of a host that may connect, the name of a Secret with the keys that it has to show: `dhchapKey`, and by choice
+    /// `dhchapCtrlrKey`, for DH-HMAC-CHAP; `psk` for TLS. Keys that change hold for new connections; those that are there stay.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 64, "additionalProperties" = {"type": "string", "maxLength": 253, "pattern": SECRET_NAME}))]
+    pub host_secrets: BTreeMap<String, String>,
+
+    /// Limits on what hosts ask of it. A change holds at once.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub qos: Qos,
 
     /// The fewest copies that must have a write before it is acknowledged. With fewer left the volume waits. It cannot
     /// change once the volume is made.
@@ -205,6 +221,8 @@ impl VolumeSpec {
             frontend: Frontend::default(),
             node_id: String::new(),
             allowed_hosts: Vec::new(),
+            host_secrets: BTreeMap::new(),
+            qos: Qos::default(),
             min_in_sync: default_min_in_sync(),
             checksums: false,
             write_through: false,
@@ -249,17 +267,6 @@ pub struct VolumeSource {
     /// clones on the disks that have the snapshot, which is deleted only after them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub full: bool,
-}
-
-/// How hosts reach a volume.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Frontend {
-    /// By NVMe/TCP.
-    #[default]
-    Nvmf,
-    /// Not at all: the engine runs without a frontend.
-    None,
 }
 
 /// What the volume is.
@@ -451,12 +458,18 @@ impl Robustness {
 #[serde(rename_all = "camelCase")]
 pub struct Endpoint {
     /// NVMe qualified name of the volume's subsystem.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub nqn: String,
     /// IP address of the listener.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub traddr: String,
     /// TCP port of the listener.
+    #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 1, max = 65535))]
     pub trsvcid: u16,
+    /// In place of these three, where it is on its node: the URI for `nbd`, the device for `ublk`, the socket for `vhost`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub path: String,
     /// UUID of the volume's namespace; it is the same after every attachment.
     pub uuid: String,
 }
@@ -464,12 +477,13 @@ pub struct Endpoint {
 impl Endpoint {
     /// The address part with the volume's UUID.
     pub fn new(address: &Address, uuid: &str) -> Self {
-        Self {
-            nqn: address.nqn.clone(),
-            traddr: address.traddr.clone(),
-            trsvcid: address.trsvcid,
-            uuid: uuid.to_owned(),
-        }
+        let Address { nqn, traddr, trsvcid } = address.clone();
+        Self { nqn, traddr, trsvcid, path: String::new(), uuid: uuid.to_owned() }
+    }
+
+    /// Of a frontend that is for the node itself.
+    pub fn local(path: &str, uuid: &str) -> Self {
+        Self { path: path.to_owned(), uuid: uuid.to_owned(), ..Self::default() }
     }
 }
 

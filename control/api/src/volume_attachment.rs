@@ -9,6 +9,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::access::SECRET_NAME;
 use crate::condition::Condition;
 
 /// The ticket that `addax volume attach` writes.
@@ -70,6 +71,11 @@ pub struct TicketParameters {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 223)))]
     pub allowed_hosts: Vec<String>,
+
+    /// The Secret with the keys that these hosts have to show, unless the volume's `hostSecrets` names another one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 253), extend("pattern" = SECRET_NAME))]
+    pub host_secret: String,
 }
 
 impl TicketParameters {

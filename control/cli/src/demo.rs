@@ -14,6 +14,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use addax_api::volume::{Consistency, Robustness};
+use addax_api::volume_attachment::TicketParameters;
 use addax_api::{Replica, Volume, VolumeSpec};
 use anyhow::{Context, Result, bail, ensure};
 use blobstore_format::image::{Image, Mode};
@@ -107,7 +108,8 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
     volume::wait_created(&client, VOLUME, PATIENCE).await?;
     timeline.tell(format!("volume {VOLUME:?} of {} is declared, with 3 replicas", bytes(args.size)));
     let node = cluster.nodes[0].name.clone();
-    let endpoint = volume::attach(&client, VOLUME, &node, &[HOST.to_owned()], PATIENCE).await?;
+    let hosts = TicketParameters { allowed_hosts: vec![HOST.to_owned()], ..TicketParameters::default() };
+    let endpoint = volume::attach(&client, VOLUME, &node, &hosts, PATIENCE).await?;
     let target = format!("{}:{}", endpoint.traddr, endpoint.trsvcid);
     timeline.tell(format!("attached to {node}, served at {target}"));
     tell_consistency(&client, timeline).await?;

@@ -84,6 +84,11 @@ enum Command {
         #[command(subcommand)]
         verb: verbs::recurring_job::RecurringJobVerb,
     },
+    /// Keys that hosts have to show.
+    HostSecret {
+        #[command(subcommand)]
+        verb: verbs::host_secret::HostSecretVerb,
+    },
     /// Values that hold for the whole cluster.
     Setting {
         #[command(subcommand)]
@@ -243,6 +248,9 @@ async fn run(cli: Cli) -> Result<()> {
         Command::RecurringJob { verb } => {
             let client = client(&layout?, cli.kubeconfig.as_deref()).await?;
             verbs::recurring_job::run(&client, verb, cli.output, cli.quiet).await
+        }
+        Command::HostSecret { verb } => {
+            verbs::host_secret::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
         }
         Command::Setting { verb } => {
             verbs::setting::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await

@@ -13,6 +13,7 @@
 //! - At rest a plan is empty, or holds nothing but a [`Action::RequeueAt`].
 
 use addax_api::ResourceExt;
+use addax_api::access::{Frontend, Terms};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{
@@ -302,6 +303,10 @@ pub enum AgentCall {
         replicas: Vec<(String, ReplicaAddress)>,
         /// The hosts that may connect.
         allowed_hosts: Vec<String>,
+        /// On what terms; their keys are added on the way.
+        terms: Terms,
+        /// How they reach it.
+        frontend: Frontend,
         /// UUID of the namespace.
         uuid: String,
         /// Whether checksums are kept.
@@ -340,6 +345,8 @@ pub enum AgentCall {
         volume: String,
         /// The hosts that may connect; nobody else may.
         allowed_hosts: Vec<String>,
+        /// On what terms; their keys are added on the way.
+        terms: Terms,
     },
     /// Take a copy of a program as an image.
     PutImage {

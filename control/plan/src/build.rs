@@ -251,6 +251,7 @@ impl AgentBuilder {
             record_old: false,
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),
             allowed_hosts: Vec::new(),
+            access: Default::default(),
             integrity: None,
             program: None,
             trim: None,
@@ -556,7 +557,10 @@ impl AttachmentBuilder {
         let ticket = Ticket {
             type_,
             node_id: node.to_owned(),
-            parameters: TicketParameters { allowed_hosts: hosts.iter().map(|host| (*host).to_owned()).collect() },
+            parameters: TicketParameters {
+                allowed_hosts: hosts.iter().map(|host| (*host).to_owned()).collect(),
+                ..TicketParameters::default()
+            },
         };
         self.0.spec.tickets.insert(id.to_owned(), ticket);
         self

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 
+use addax_api::access::Terms;
 use addax_api::condition;
 use addax_api::engine::{CONDITION_INSTANCE_READY, Mode, ReplicaMode};
 use addax_api::volume::Consistency;
@@ -107,6 +108,8 @@ impl<'a> Pass<'a> {
                 status.image = program.map(|program| program.running.clone()).unwrap_or_default();
                 status.image_error = seen.program.as_ref().map(|program| program.error.clone()).unwrap_or_default();
                 status.allowed_hosts = seen.allowed_hosts.clone();
+                status.access_problem = seen.access.problem.clone();
+                status.path = seen.access.path.clone();
                 status.message = seen.message.clone();
                 status.record_old = seen.record_old;
                 status.consistency =
@@ -118,6 +121,8 @@ impl<'a> Pass<'a> {
                 status.current_state = if broken { InstanceState::Error } else { InstanceState::Stopped };
                 status.endpoint = None;
                 status.allowed_hosts = Vec::new();
+                status.access_problem = String::new();
+                status.path = String::new();
                 status.consistency = None;
                 status.record_old = false;
                 status.message = String::new();
@@ -177,9 +182,11 @@ impl<'a> Pass<'a> {
         match (self.is_wanted(), self.seen()) {
             (false, None) => Vec::new(),
             (false, Some(seen)) if seen.state == InstanceState::Stopping => Vec::new(),
-            (false, Some(seen)) if self.hosts_detach_first(seen) => vec![
-                self.call(AgentCall::SetAllowedHosts { volume: self.volume.to_owned(), allowed_hosts: Vec::new() }),
-            ],
+            (false, Some(seen)) if self.hosts_detach_first(seen) => vec![self.call(AgentCall::SetAllowedHosts {
+                volume: self.volume.to_owned(),
+                allowed_hosts: Vec::new(),
+                terms: Terms::default(),
+            })],
             (false, Some(_)) => vec![self.call(AgentCall::StopEngine { volume: self.volume.to_owned() })],
             (true, None) if self.engine.spec.replica_addresses.is_empty() => Vec::new(),
             (true, None) => vec![self.start()],
@@ -232,6 +239,8 @@ impl<'a> Pass<'a> {
             size_bytes: spec.size,
             replicas,
             allowed_hosts: spec.allowed_hosts.clone(),
+            terms: spec.terms.clone(),
+            frontend: spec.frontend,
             uuid: spec.uuid.clone(),
             checksums: spec.checksums,
             write_through: spec.write_through,
@@ -244,12 +253,22 @@ impl<'a> Pass<'a> {
         let (mut wanted, mut present) = (self.engine.spec.allowed_hosts.clone(), seen.allowed_hosts.clone());
         wanted.sort();
         present.sort();
-        if wanted == present {
+        let terms = &self.engine.spec.terms;
+        // Of a Secret that was not listed yet the agent may know more than this manager.
+        let is_current = |(host, secret)| {
+            self.observed
+                .kubernetes
+                .secrets
+                .get(secret)
+                .is_none_or(|version| seen.access.versions.get(host) == Some(version))
+        };
+        if wanted == present && *terms == seen.access.terms && terms.host_secrets.iter().all(is_current) {
             return Vec::new();
         }
         vec![self.call(AgentCall::SetAllowedHosts {
             volume: self.volume.to_owned(),
             allowed_hosts: self.engine.spec.allowed_hosts.clone(),
+            terms: terms.clone(),
         })]
     }
 
@@ -349,7 +368,8 @@ mod tests {
             seen.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap().allowed_hosts = vec!["nqn.h".to_owned()];
             seen
         };
-        let detach = AgentCall::SetAllowedHosts { volume: "v".to_owned(), allowed_hosts: Vec::new() };
+        let detach =
+            AgentCall::SetAllowedHosts { volume: "v".to_owned(), allowed_hosts: Vec::new(), terms: Terms::default() };
         let stop = AgentCall::StopEngine { volume: "v".to_owned() };
         let mut seen = closing(running(&BOTH)).with(volume("v"));
         assert_eq!(calls(&plan(&seen, "v-e", at(0))), [detach]);
@@ -376,7 +396,11 @@ mod tests {
         assert_eq!(
             calls(&plan(&seen, "v-e", at(0))),
             [
-                AgentCall::SetAllowedHosts { volume: "v".to_owned(), allowed_hosts: vec!["nqn.h".to_owned()] },
+                AgentCall::SetAllowedHosts {
+                    volume: "v".to_owned(),
+                    allowed_hosts: vec!["nqn.h".to_owned()],
+                    terms: Terms::default()
+                },
                 AgentCall::AddReplica { volume: "v".to_owned(), replica: "b".to_owned(), address: address("b") },
             ]
         );

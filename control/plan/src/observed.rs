@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use addax_api::ResourceExt;
+use addax_api::access::Terms;
 use addax_api::engine::Mode;
 use addax_api::integrity::Damage;
 use addax_api::node::{DiskSpec, DiskType, RemoteNamespace, UnmanagedLvol};
@@ -290,6 +291,8 @@ pub struct AgentEngine {
     pub replicas: BTreeMap<String, AgentMember>,
     /// The hosts that may connect.
     pub allowed_hosts: Vec<String>,
+    /// On what terms, and how.
+    pub access: AgentAccess,
     /// What it knows of damage; `None` of an agent that does not tell.
     pub integrity: Option<AgentIntegrity>,
     /// Of the process of its own; `None` when it is in the node's.
@@ -298,6 +301,19 @@ pub struct AgentEngine {
     pub trim: Option<AgentTrim>,
     /// When this manager saw its state change last (progress of a rebuild does not count).
     pub changed_at: Timestamp,
+}
+
+/// How an engine serves its hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentAccess {
+    /// The terms that it was given.
+    pub terms: Terms,
+    /// By host, the version of its Secret that came with them.
+    pub versions: BTreeMap<String, String>,
+    /// Why a host is not let in, or not on these terms.
+    pub problem: String,
+    /// Where a frontend for the node itself is.
+    pub path: String,
 }
 
 /// What an engine knows of its volume's integrity. Sizes are in bytes.

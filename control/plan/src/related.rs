@@ -45,6 +45,13 @@ pub fn of_kubernetes_node(observed: &Observed, node: &str) -> Vec<Key> {
     volumes.chain([Key::new(Kind::Node, node)]).collect()
 }
 
+/// The plans of this node's engines that have a host with that Secret.
+pub fn of_secret(observed: &Observed, secret: &str) -> Vec<Key> {
+    let engines = observed.engines.on_node(&observed.this_node.name);
+    let concerned = engines.filter(|engine| engine.spec.terms.host_secrets.values().any(|name| name == secret));
+    concerned.map(|engine| Key::new(Kind::Engine, &engine.reference().name)).collect()
+}
+
 /// The plans that a change of this object concerns. Ask with the snapshot before and the one after the change: an
 /// object that is gone no longer says what it belonged to.
 pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {

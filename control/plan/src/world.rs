@@ -219,8 +219,9 @@ impl World {
                 self.snapshots.forget(name);
                 Ok(())
             }
-            AgentCall::StartEngine { volume, replicas, allowed_hosts, own_process, .. } => {
+            AgentCall::StartEngine { volume, replicas, allowed_hosts, terms, own_process, .. } => {
                 self.open(node, volume, replicas, allowed_hosts)?;
+                self.agent(node).engines.get_mut(volume).unwrap().access.terms = terms.clone();
                 self.agent(node).engines.get_mut(volume).unwrap().program = own_process.as_deref().map(upkeep::started);
                 Ok(())
             }
@@ -230,8 +231,9 @@ impl World {
             }
             AgentCall::AddReplica { volume, replica, .. } => self.add(node, volume, replica),
             AgentCall::RemoveReplica { volume, replica } => self.remove(node, volume, replica),
-            AgentCall::SetAllowedHosts { volume, allowed_hosts } => {
-                self.agent(node).engines.get_mut(volume).unwrap().allowed_hosts = allowed_hosts.clone();
+            AgentCall::SetAllowedHosts { volume, allowed_hosts, terms } => {
+                let engine = self.agent(node).engines.get_mut(volume).unwrap();
+                (engine.allowed_hosts, engine.access.terms) = (allowed_hosts.clone(), terms.clone());
                 Ok(())
             }
             AgentCall::SetRebuildLimit { bytes_per_second } => {

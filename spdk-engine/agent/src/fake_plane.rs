@@ -570,7 +570,7 @@ impl FakeState {
                 yes
             }
             _ if self.starting => Err((-1, "Method may only be called after framework is initialized".to_owned())),
-            "bdev_examine" => yes,
+            "bdev_examine" | "addax_set_qos" | "bdev_set_qos_limit" => yes,
             "keyring_file_add_key" => {
                 self.keyring.insert(name, params["path"].as_str().unwrap().to_owned());
                 yes
@@ -811,6 +811,11 @@ impl FakeState {
                     return Err((-32603, "Internal error".to_owned()));
                 }
                 subsystem.keys.insert(host, keys);
+                yes
+            }
+            "nvmf_subsystem_set_keys" => {
+                let keys = self.keys_of(params);
+                *self.subsystem(nqn)?.keys.get_mut(&host).unwrap() = keys;
                 yes
             }
             "nvmf_subsystem_remove_host" => {

@@ -176,6 +176,16 @@ impl Plane {
         self.call_with("nvmf_subsystem_add_host", params, keys, CALL_DEADLINE).await.map(drop)
     }
 
+    /// Replaces the keys that a host has to show from now on; its connections stay.
+    ///
+    /// # Errors
+    /// As [`Self::add_host`].
+    pub async fn set_keys(&self, nqn: &str, host: &str, keys: &Keys) -> Result<(), AgentError> {
+        self.check_can_demand(keys)?;
+        let params = json!({"nqn": nqn, "host": host});
+        self.call_with("nvmf_subsystem_set_keys", params, keys, CALL_DEADLINE).await.map(drop)
+    }
+
     /// Connects to a remote subsystem; the names of its devices.
     ///
     /// # Errors

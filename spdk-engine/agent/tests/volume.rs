@@ -595,7 +595,7 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
     assert!(!cluster.write(0).await, "a host is served that may remember what no copy has");
     assert!((0..NODES).all(|number| told(number, &cluster) != "boot-3"), "the next engine has to refuse it too");
     for hosts in [Vec::new(), vec![HOST.to_owned()]] {
-        let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts: hosts };
+        let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts: hosts, terms: None };
         cluster.nodes[0].engines().set_allowed_hosts(request).await.unwrap();
     }
     cluster.nodes[0].wait_engine("serving", |e| e.state() == pb::State::Running && e.message.is_empty()).await;

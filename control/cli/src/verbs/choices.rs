@@ -2,13 +2,14 @@
 //!
 //! Serialised, they are a merge patch of the spec that holds just what was given. The API checks it.
 
+use addax_api::access::Frontend;
 use addax_api::placement::{AutoBalance, DataLocality, Isolation};
 use addax_api::{Volume, VolumeSpec};
 use anyhow::Result;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use kube::Client;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use super::{given, patch_spec, tags};
@@ -20,6 +21,12 @@ pub struct Choices {
     /// Keep checksums beside the data: what a disk has changed is never read, and is repaired. Holds from the next attachment on.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     checksums: Option<bool>,
+    /// How hosts reach it: by NVMe/TCP, or on its node by NBD, as a block device, or by vhost-user. Holds from the next attachment on.
+    #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "HOW")]
+    frontend: Option<String>,
+    #[command(flatten)]
+    #[serde(serialize_with = "given_limits")]
+    qos: Limits,
     /// Whether a copy is kept on the node that serves the volume.
     #[arg(long, value_parser = PossibleValuesParser::new(DataLocality::WORDS), value_name = "HOW")]
     data_locality: Option<String>,
@@ -50,6 +57,38 @@ pub struct Choices {
     /// Tags that the disk of a new copy must have, with commas between; '' for none.
     #[arg(long, value_parser = tags, value_name = "TAGS")]
     disk_selector: Option<Value>,
+}
+
+/// Limits on what hosts ask of a volume.
+#[derive(Debug, Args, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Limits {
+    /// Most reads and writes in a second; 0 for no limit, as with those below.
+    #[arg(long, value_name = "COUNT")]
+    iops: Option<u32>,
+    /// Most reads in a second.
+    #[arg(long, value_name = "COUNT")]
+    read_iops: Option<u32>,
+    /// Most writes in a second.
+    #[arg(long, value_name = "COUNT")]
+    write_iops: Option<u32>,
+    /// Most MiB that are read and written in a second.
+    #[arg(long, value_name = "MIB")]
+    mib_per_second: Option<u32>,
+    /// Most MiB that are read in a second.
+    #[arg(long, value_name = "MIB")]
+    read_mib_per_second: Option<u32>,
+    /// Most MiB that are written in a second.
+    #[arg(long, value_name = "MIB")]
+    write_mib_per_second: Option<u32>,
+    /// For how long what is not used of these rates is saved up, to be used at any speed.
+    #[arg(long, value_name = "SECONDS")]
+    burst_seconds: Option<u32>,
+}
+
+/// In a merge patch a null would take a limit away that was not named.
+fn given_limits<S: Serializer>(limits: &Limits, to: S) -> Result<S::Ok, S::Error> {
+    Some(given(limits).map_err(serde::ser::Error::custom)?).filter(|given| !given.is_empty()).serialize(to)
 }
 
 impl Choices {

@@ -1,12 +1,14 @@
 //! Verbs on objects: `addax volume …`, `addax disk …`, `addax node …`, `addax snapshot …`,
-//! `addax recurring-job …`, `addax setting …`, `addax hugepages …`.
+//! `addax recurring-job …`, `addax setting …`, `addax host-secret …`, `addax hugepages …`.
 
 mod choices;
 mod clone;
+mod connect;
 pub mod disk;
 pub mod engine_image;
 pub mod events;
 mod expand;
+pub mod host_secret;
 pub mod hugepages;
 pub mod node;
 pub mod orphan;

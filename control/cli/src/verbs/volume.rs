@@ -7,7 +7,8 @@ use std::time::Duration;
 use addax_api::placement::DataLocality;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::volume::{
-    CONDITION_DELETION_BLOCKED, CONDITION_LOCAL, CONDITION_RECOVERY_HOLD, Robustness, VolumeSource, VolumeState,
+    CONDITION_ACCESSIBLE, CONDITION_DELETION_BLOCKED, CONDITION_LOCAL, CONDITION_RECOVERY_HOLD, Endpoint, Robustness,
+    VolumeSource, VolumeState,
 };
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
@@ -19,7 +20,7 @@ use serde_json::json;
 
 use super::choices::Choices;
 use super::recovery::{self, Ask};
-use super::{api, api_error, clone, events, expand, progress, room, setting, verify, wait_until};
+use super::{api, api_error, clone, connect, events, expand, host_secret, progress, room, setting, verify, wait_until};
 use crate::output::{self, Format};
 
 /// Bytes of the largest volume.
@@ -129,6 +130,9 @@ pub enum VolumeVerb {
         /// NQN of a host that may connect; may be repeated. Nobody else may.
         #[arg(long = "host-nqn", value_parser = parse_nqn)]
         host_nqn: Vec<String>,
+        /// Secret with the keys that these hosts have to show; `addax host-secret create` makes one.
+        #[arg(long, requires = "host_nqn", value_name = "NAME")]
+        host_secret: Option<String>,
         /// Seconds to wait.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
@@ -347,18 +351,19 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
         }
         VolumeVerb::Events { name, args } => events::run(client, Some(&name), &args, format).await,
         VolumeVerb::Show { name } => show(client, &name, format).await,
-        VolumeVerb::Attach { name, node, host_nqn, timeout } => {
+        VolumeVerb::Attach { name, node, host_nqn, host_secret, timeout } => {
+            let hosts = TicketParameters { allowed_hosts: host_nqn, host_secret: host_secret.unwrap_or_default() };
             let limit = Duration::from_secs(timeout);
             let bar = progress(quiet, format!("{name}: being attached to {node}"));
-            let endpoint = attach(client, &name, &node, &host_nqn, limit).await?;
+            let endpoint = attach(client, &name, &node, &hosts, limit).await?;
             bar.finish_and_clear();
-            print_endpoint(format, endpoint, &host_nqn)
+            connect::print(client, &name, endpoint, &hosts, format).await
         }
         VolumeVerb::Move { name, node, timeout } => {
             let bar = progress(quiet, format!("{name}: being moved to {node}"));
             let (endpoint, hosts) = move_to(client, &name, &node, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            print_endpoint(format, endpoint, &hosts)
+            connect::print(client, &name, endpoint, &hosts, format).await
         }
         VolumeVerb::Detach { name, timeout } => {
             let bar = progress(quiet, format!("{name}: being detached"));
@@ -449,9 +454,9 @@ pub async fn attach(
     client: &Client,
     volume: &str,
     node: &str,
-    hosts: &[String],
+    hosts: &TicketParameters,
     limit: Duration,
-) -> Result<addax_api::volume::Endpoint> {
+) -> Result<Endpoint> {
     let volumes = api::<Volume>(client);
     let found = volumes.get_opt(volume).await.map_err(api_error)?;
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
@@ -459,15 +464,17 @@ pub async fn attach(
     if found.metadata.deletion_timestamp.is_some() {
         bail!("volume {volume} is being removed");
     }
+    if found.spec.frontend.is_local() && !hosts.allowed_hosts.is_empty() {
+        bail!("--host-nqn: volume {volume} has a frontend for its node alone; hosts are allowed with frontend nvmf");
+    }
+    if !hosts.host_secret.is_empty() {
+        host_secret::find(client, &hosts.host_secret).await?;
+    }
     let at = found.spec.node_id.as_str();
     if !at.is_empty() && at != node && is_held(client, volume, TicketType::is_for_hosts).await? {
         bail!("volume {volume} is attached to {at}: move it, or detach it first, or attach it there");
     }
-    let ticket = Ticket {
-        type_: TicketType::Api,
-        node_id: node.to_owned(),
-        parameters: TicketParameters { allowed_hosts: hosts.to_vec() },
-    };
+    let ticket = Ticket { type_: TicketType::Api, node_id: node.to_owned(), parameters: hosts.clone() };
     put_ticket(&api(client), volume, &ticket).await?;
     wait_served(&volumes, volume, node, limit).await
 }
@@ -486,12 +493,7 @@ async fn require_node(client: &Client, node: &str) -> Result<()> {
 }
 
 /// Waits until a node serves the volume; where.
-async fn wait_served(
-    volumes: &Api<Volume>,
-    volume: &str,
-    node: &str,
-    limit: Duration,
-) -> Result<addax_api::volume::Endpoint> {
+async fn wait_served(volumes: &Api<Volume>, volume: &str, node: &str, limit: Duration) -> Result<Endpoint> {
     let mut held = None;
     let waited = wait_until(volumes, volume, limit, "attached", |found| {
         let status = found?.status.as_ref()?;
@@ -499,7 +501,10 @@ async fn wait_served(
         let is_strict = found?.spec.data_locality == DataLocality::StrictLocal;
         let local =
             condition::get(&status.conditions, CONDITION_LOCAL).filter(|local| is_strict && !local.message.is_empty());
-        held = hold.or(local).map(|hold| hold.message.clone());
+        held = hold
+            .or(local)
+            .or(condition::get(&status.conditions, CONDITION_ACCESSIBLE))
+            .map(|hold| hold.message.clone());
         let there = status.state == VolumeState::Attached && status.current_node_id == node;
         let endpoint = status.endpoint.clone().filter(|_| there)?;
         Some(endpoint)
@@ -518,7 +523,7 @@ pub async fn move_to(
     volume: &str,
     node: &str,
     limit: Duration,
-) -> Result<(addax_api::volume::Endpoint, Vec<String>)> {
+) -> Result<(Endpoint, TicketParameters)> {
     require_node(client, node).await?;
     let attachments = api::<VolumeAttachment>(client);
     let tickets = attachments.get_opt(volume).await.map_err(api_error)?.map(|found| found.spec.tickets);
@@ -535,7 +540,7 @@ pub async fn move_to(
     let patch = json!({ "spec": { "tickets": { TICKET_CLI: { "nodeID": node } } } });
     attachments.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
     let endpoint = wait_served(&api(client), volume, node, limit).await?;
-    Ok((endpoint, ticket.parameters.allowed_hosts.clone()))
+    Ok((endpoint, ticket.parameters.clone()))
 }
 
 async fn put_ticket(attachments: &Api<VolumeAttachment>, volume: &str, ticket: &Ticket) -> Result<()> {
@@ -544,7 +549,12 @@ async fn put_ticket(attachments: &Api<VolumeAttachment>, volume: &str, ticket: &
     let object = VolumeAttachment::new(volume, spec);
     match attachments.create(&PostParams::default(), &object).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            let patch = json!({ "spec": { "tickets": { TICKET_CLI: ticket } } });
+            // A merge keeps what is left out.
+            let TicketParameters { allowed_hosts, host_secret } = &ticket.parameters;
+            let mut whole = json!(ticket);
+            whole["parameters"] =
+                json!({"allowedHosts": allowed_hosts, "hostSecret": Some(host_secret).filter(|name| !name.is_empty())});
+            let patch = json!({ "spec": { "tickets": { TICKET_CLI: whole } } });
             attachments.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
             Ok(())
         }
@@ -620,7 +630,8 @@ fn size(volume: &Volume) -> String {
 fn row(volume: &Volume) -> Vec<String> {
     let status = volume.status.clone().unwrap_or_default();
     let (in_sync, rebuilding) = status.config.as_ref().map_or((0, 0), |c| (c.in_sync.len(), c.rebuilding.len()));
-    let endpoint = status.endpoint.as_ref().map(|e| format!("{}:{}", e.traddr, e.trsvcid)).unwrap_or_default();
+    let place = |e: &Endpoint| if e.path.is_empty() { format!("{}:{}", e.traddr, e.trsvcid) } else { e.path.clone() };
+    let endpoint = status.endpoint.as_ref().map(place).unwrap_or_default();
     vec![
         volume.name_any(),
         status.state.as_str().to_owned(),
@@ -697,29 +708,6 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         println!("{}: {:?} ({}) {}", condition.type_, condition.status, condition.reason, condition.message);
     }
     Ok(())
-}
-
-fn print_endpoint(format: Format, endpoint: addax_api::volume::Endpoint, hosts: &[String]) -> Result<()> {
-    match format {
-        Format::Table => {
-            print_connect(&endpoint, hosts);
-            Ok(())
-        }
-        _ => output::print(format, &[], &[endpoint], |_| Vec::new()),
-    }
-}
-
-fn print_connect(endpoint: &addax_api::volume::Endpoint, hosts: &[String]) {
-    println!("attached; on a host that may connect:");
-    let host = match hosts {
-        [one] => format!(" -q {one}"),
-        _ => String::new(),
-    };
-    println!("  modprobe nvme-tcp");
-    println!("  nvme connect -t tcp -a {} -s {} -n {}{host}", endpoint.traddr, endpoint.trsvcid, endpoint.nqn);
-    if hosts.is_empty() {
-        println!("no host may connect yet: give its NQN with --host-nqn");
-    }
 }
 
 /// Whether a volume has all its copies.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use addax_api::access::{Frontend, Qos, Terms};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{InstanceState, ReplicaAddress};
@@ -111,6 +112,8 @@ async fn send(
             size_bytes,
             replicas,
             allowed_hosts,
+            terms,
+            frontend,
             uuid,
             checksums,
             write_through,
@@ -125,6 +128,8 @@ async fn send(
                 size_bytes,
                 replicas,
                 allowed_hosts,
+                terms: Some(with_keys(store, terms)),
+                frontend: frontend_of(frontend).into(),
                 uuid,
                 checksums,
                 write_through,
@@ -142,8 +147,8 @@ async fn send(
         AgentCall::RemoveReplica { volume, replica } => {
             engine(ask!(EnginesClient.remove_replica, pb::RemoveReplicaRequest { volume, replica }))
         }
-        AgentCall::SetAllowedHosts { volume, allowed_hosts } => {
-            let message = pb::SetAllowedHostsRequest { volume, allowed_hosts };
+        AgentCall::SetAllowedHosts { volume, allowed_hosts, terms } => {
+            let message = pb::SetAllowedHostsRequest { volume, allowed_hosts, terms: Some(with_keys(store, terms)) };
             engine(ask!(EnginesClient.set_allowed_hosts, message))
         }
         AgentCall::TrimVolume { volume, id } => {
@@ -218,6 +223,33 @@ async fn send(
 
 fn engine(engine: pb::Engine) -> Option<AgentChange> {
     Some(view::engine_change(engine, Timestamp::now()))
+}
+
+fn with_keys(store: &Datastore, Terms { host_secrets, qos }: Terms) -> pb::Terms {
+    let Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds } =
+        qos;
+    pb::Terms {
+        secrets: host_secrets.into_iter().map(|(host, name)| store.host_secret(host, name)).collect(),
+        limits: Some(pb::Limits {
+            iops,
+            read_iops,
+            write_iops,
+            mib_per_second,
+            read_mib_per_second,
+            write_mib_per_second,
+            burst_seconds,
+        }),
+    }
+}
+
+fn frontend_of(frontend: Frontend) -> pb::Frontend {
+    match frontend {
+        // A subsystem without hosts is no way in.
+        Frontend::Nvmf | Frontend::None => pb::Frontend::Nvmf,
+        Frontend::Nbd => pb::Frontend::Nbd,
+        Frontend::Ublk => pb::Frontend::Ublk,
+        Frontend::Vhost => pb::Frontend::Vhost,
+    }
 }
 
 /// The answer to a stop is empty; what was there is stopped.

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use addax_api::access::{Qos, Terms};
 use addax_api::integrity::{Damage, DamageOutcome};
 use addax_api::node::{DiskType, RemoteNamespace, UnmanagedLvol};
 use addax_api::replica::SnapshotProgress;
 use addax_api::{Address, InstanceState};
 use addax_plan::observed::{
-    AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DiskWish, MemberMode, Program,
-    Software,
+    AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DiskWish, MemberMode,
+    Program, Software,
 };
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
@@ -89,12 +90,30 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         record_old: engine.record_old,
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         allowed_hosts: engine.allowed_hosts,
+        access: access(engine.terms.unwrap_or_default(), engine.access_problem, engine.path),
         integrity: engine.integrity.map(integrity),
         program: engine.program.map(program),
         trim: engine.trim.map(trim),
         changed_at: now,
     };
     AgentChange::Engine(engine.volume, Some(seen))
+}
+
+fn access(pb::Terms { secrets, limits }: pb::Terms, problem: String, path: String) -> AgentAccess {
+    let pb::Limits {
+        iops,
+        read_iops,
+        write_iops,
+        mib_per_second,
+        read_mib_per_second,
+        write_mib_per_second,
+        burst_seconds,
+    } = limits.unwrap_or_default();
+    let qos =
+        Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds };
+    let (host_secrets, versions) =
+        secrets.into_iter().map(|one| ((one.host.clone(), one.name), (one.host, one.version))).unzip();
+    AgentAccess { terms: Terms { host_secrets, qos }, versions, problem, path }
 }
 
 fn program(pb::Program { wanted, running, error, proven }: pb::Program) -> Program {

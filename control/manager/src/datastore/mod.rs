@@ -22,6 +22,7 @@ mod kinds;
 pub(crate) mod kubernetes;
 mod leases;
 mod objects;
+mod secrets;
 pub(crate) mod watch;
 
 use std::collections::{BTreeMap, HashMap};
@@ -50,6 +51,8 @@ pub struct Datastore {
     pub(crate) agents_changed: Notify,
     /// A Node has changed.
     pub(crate) nodes_changed: Notify,
+    /// An Engine has changed.
+    engines_changed: Notify,
     /// A lease has come to life.
     pub(crate) leases_changed: Notify,
     /// Watches have told nothing for too long: they begin anew.
@@ -71,6 +74,8 @@ struct State {
     renewals: HashMap<String, Timestamp>,
     /// How often each object of each agent has been told of.
     marks: HashMap<String, agents::Marks>,
+    /// What the Secrets of hosts hold, by their names.
+    keys: HashMap<String, addax_proto::engine_v1::Keys>,
     /// How often a call has failed in a row.
     failures: HashMap<(String, CallTarget), u32>,
 }
@@ -84,6 +89,7 @@ impl Datastore {
             queues: Kind::ALL.into_iter().map(|kind| (kind, Queue::default())).collect(),
             agents_changed: Notify::new(),
             nodes_changed: Notify::new(),
+            engines_changed: Notify::new(),
             leases_changed: Notify::new(),
             watches_stale: Notify::new(),
             counters: Counters::default(),

@@ -150,6 +150,7 @@ impl Datastore {
         match K::KIND {
             Kind::InstanceManager => self.agents_changed.notify_one(),
             Kind::Node => self.nodes_changed.notify_one(),
+            Kind::Engine => self.engines_changed.notify_one(),
             _ => {}
         }
     }

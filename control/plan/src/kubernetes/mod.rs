@@ -28,6 +28,9 @@ pub struct Kubernetes {
     pub volumes: Option<BTreeMap<String, PersistentVolume>>,
     /// The entries of the settings' ConfigMap.
     pub settings: Option<BTreeMap<String, String>>,
+    /// The versions of the Secrets that hosts of this node's engines need, as far as they were listed; empty for one that is not
+    /// there. No plan sees a key.
+    pub secrets: BTreeMap<String, String>,
 }
 
 /// What is seen of one node.

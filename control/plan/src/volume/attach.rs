@@ -12,14 +12,13 @@
 use std::collections::BTreeMap;
 
 use addax_api::engine::Mode;
-use addax_api::placement::DataLocality;
-use addax_api::volume::{CONDITION_REPLICAS_READY, Endpoint, Frontend, VolumeConfig, VolumeState};
+use addax_api::volume::{CONDITION_REPLICAS_READY, VolumeConfig, VolumeState};
 use addax_api::{DesiredState, Engine, EngineSpec, InstanceState, ReplicaAddress, ResourceExt, condition, name};
 
-use super::{Pass, members, process, revert, state_of};
+use super::{Pass, hosts, members, process, state_of};
 use crate::action::{Action, Object};
 use crate::observed::Tabled;
-use crate::{balance, replenish, write};
+use crate::{replenish, write};
 
 /// How long an engine's start waits for replicas that may still come, in seconds.
 const REPLICAS_GRACE_SECONDS: i64 = 10;
@@ -78,13 +77,17 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     if !replicas_ready(pass, config) || process::lacks_image(pass).is_some() {
         return;
     }
+    let frontend = pass.new.spec.frontend;
+    let (allowed_hosts, terms) = hosts::wanted(pass, node, frontend);
     let spec = EngineSpec {
         volume_name: pass.name.to_owned(),
         node_id: node.to_owned(),
         size: config.size,
         desire_state: DesiredState::Running,
         replica_addresses: recorded_addresses(pass, config),
-        allowed_hosts: allowed_hosts(pass, node),
+        allowed_hosts,
+        terms,
+        frontend,
         uuid: pass.old.uid().unwrap_or_default(),
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,
@@ -131,23 +134,18 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     if members::serving(pass) && !pass.old.is_deleting() {
         replenish::choose_rebuild(pass, config, &mut addresses);
     }
-    let hosts = kept_hosts(pass, engine);
+    let hosts = hosts::kept(pass, engine);
     if let Some(draft) = &mut pass.engine_new {
         draft.spec.desire_state = DesiredState::Running;
         draft.spec.replica_addresses = addresses;
-        draft.spec.allowed_hosts = hosts;
+        (draft.spec.allowed_hosts, draft.spec.terms) = hosts;
         draft.spec.size = draft.spec.size.max(config.size);
     }
     let state = engine.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state);
-    let endpoint = engine.status.as_ref().and_then(|status| status.endpoint.as_ref());
-    let endpoint = endpoint.map(|address| Endpoint::new(address, &engine.spec.uuid));
+    let endpoint = hosts::endpoint(engine);
     let consistency = engine.status.as_ref().and_then(|status| status.consistency);
     let was_attached = pass.state() == VolumeState::Attached;
-    // Hosts that had to wait are told where to connect only when the engine lets them in.
-    let is_strict = pass.old.spec.data_locality == DataLocality::StrictLocal;
-    let told = engine.status.as_ref().map_or(&[][..], |status| &status.allowed_hosts);
-    let is_shut = || balance::hosts_wait(pass) || kept_hosts(pass, engine).iter().any(|host| !told.contains(host));
-    let hosts_wait = is_strict && !was_attached && is_shut();
+    let hosts_wait = !was_attached && hosts::wait(pass, engine);
     let ready = condition::is_true(&pass.status().conditions, CONDITION_REPLICAS_READY);
     let status = pass.status();
     status.current_node_id = engine.spec.node_id.clone();
@@ -212,33 +210,4 @@ pub(crate) fn address_of(pass: &Pass<'_>, replica: &str) -> Option<ReplicaAddres
     let data = object.status.as_ref()?.address.as_ref()?;
     let agent = pass.observed.agent_address(&object.spec.node_id)?;
     Some(ReplicaAddress::new(agent, data))
-}
-
-/// The hosts of an engine that goes on. One that no ticket holds any more is closed next, in order; who would be refused
-/// before that could lose commands that are to wait for the next engine.
-fn kept_hosts(pass: &Pass<'_>, engine: &Engine) -> Vec<String> {
-    if revert::is_under_way(pass) {
-        return Vec::new();
-    }
-    let node = engine.spec.node_id.as_str();
-    let attachment = pass.observed.attachments.get(pass.name);
-    let is_held = attachment.is_none_or(|found| found.spec.tickets.values().any(|ticket| ticket.node_id == node));
-    if is_held { allowed_hosts(pass, node) } else { engine.spec.allowed_hosts.clone() }
-}
-
-/// The hosts of the volume itself and those of the tickets that hold it on this node.
-fn allowed_hosts(pass: &Pass<'_>, node: &str) -> Vec<String> {
-    // What hosts remember of a volume is wrong once it is reverted.
-    if pass.new.spec.frontend == Frontend::None || revert::is_under_way(pass) || balance::hosts_wait(pass) {
-        return Vec::new();
-    }
-    let mut hosts = pass.new.spec.allowed_hosts.clone();
-    if let Some(attachment) = pass.observed.attachments.get(pass.name) {
-        for ticket in attachment.spec.tickets.values().filter(|ticket| ticket.node_id == node) {
-            hosts.extend(ticket.parameters.allowed_hosts.iter().cloned());
-        }
-    }
-    hosts.sort();
-    hosts.dedup();
-    hosts
 }

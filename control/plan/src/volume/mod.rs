@@ -30,6 +30,7 @@ mod create;
 mod delete;
 mod events;
 mod expand;
+mod hosts;
 mod integrity;
 mod members;
 mod process;
@@ -130,6 +131,7 @@ impl<'a> Pass<'a> {
                 self.set_condition(CONDITION_INITIALISED, true, "Recorded", "");
                 members::step(self, &config);
                 attach::step(self, &config);
+                hosts::judge(self);
                 process::step(self);
                 trim::step(self);
                 revert::go_on(self, &config);

@@ -20,9 +20,11 @@
 //! allowed again, whatever became of the last attempt: an agent reverts nothing while hosts are allowed, and an engine that may have
 //! asked for the swap answers no command before that is settled.
 
+use addax_api::access::Frontend;
+use addax_api::nqn::LOCAL_HOST;
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::SnapshotStatus;
-use addax_api::volume::{Consistency, Frontend, VolumeConfig, VolumeState};
+use addax_api::volume::{Consistency, VolumeConfig, VolumeState};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{InstanceState, ResourceExt, Snapshot, Time, Volume};
 
@@ -135,6 +137,7 @@ fn no_host(pass: &Pass<'_>) -> Result<(), String> {
         tickets.iter().filter(|(name, ticket)| *name != TICKET && ticket.type_ != TicketType::OfflineRebuild)
     {
         names.push(name);
+        hosts.extend(pass.old.spec.frontend.is_local().then_some(LOCAL_HOST));
         hosts.extend(ticket.parameters.allowed_hosts.iter().map(String::as_str));
         hosts.extend(pass.old.spec.allowed_hosts.iter().map(String::as_str));
     }

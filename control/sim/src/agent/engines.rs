@@ -132,6 +132,7 @@ impl Agent {
             replicas: self.modes(request.replicas.into_iter().map(|member| member.replica), &config),
             engine_instance: config.engine_instance,
             allowed_hosts: request.allowed_hosts,
+            terms: request.terms,
             program,
             integrity: Some(pb::Integrity::default()),
             ..pb::Engine::default()
@@ -171,7 +172,9 @@ impl Agent {
     }
 
     pub(super) async fn set_allowed_hosts(self, request: pb::SetAllowedHostsRequest) -> Answer<pb::Engine> {
-        self.engine(&request.volume, |engine| engine.allowed_hosts = request.allowed_hosts)
+        self.engine(&request.volume, |engine| {
+            (engine.allowed_hosts, engine.terms) = (request.allowed_hosts, request.terms)
+        })
     }
 
     pub(super) async fn create_snapshot(

@@ -1,4 +1,4 @@
-//! The data-plane objects of an engine: controllers to the replicas, the mirror or array, the subsystem for hosts.
+//! The data-plane objects of an engine: controllers to the replicas, the mirror or array. What hosts reach is in `frontend`.
 //!
 //! *What it is.* Names, and the steps that make and take away these objects.
 //!
@@ -7,16 +7,8 @@
 //! every new session goes through a promote (rules 13 and 14). An array's controller reconnects by itself for a moment; what
 //! that costs is in `raid`.
 //!
-//! *Paths.* An engine is one path of its volume's hosts, which know it for the same volume as its predecessors on whatever
-//! node: one NQN, serial number and namespace. Successive engines number their controllers apart, since a host that still
-//! keeps a path to one refuses the next one's controllers otherwise. A path that is about to be closed is inaccessible first:
-//! then hosts keep their commands, where an answer or a namespace that goes could fail them.
-//!
 //! *When things fail.* All steps can be repeated. [`sweep`] removes whatever an earlier life left behind.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use addax_api::nqn::{engine_host_nqn, volume_nqn};
@@ -25,9 +17,9 @@ use uuid::Uuid;
 use super::{Peers, device};
 use crate::error::AgentError;
 use crate::keys::Keys;
-use crate::replica::{DRAIN_DEADLINE, Promotion};
-use crate::rpc::{AttachParams, Client, Listener, NewSubsystem, PathUse, RpcError};
-use crate::state::{EngineWish, MemberWish};
+use crate::replica::Promotion;
+use crate::rpc::{AttachParams, Client, RpcError};
+use crate::state::MemberWish;
 use crate::supervise::Plane;
 
 /// Deadline of attaching to a replica.
@@ -181,79 +173,6 @@ pub(super) async fn sweep(plane: &Plane, volume: &str) -> Result<(), RpcError> {
     detach_others(client, volume, |_, _| false).await
 }
 
-/// Controllers that one engine's subsystem may have.
-const CONTROLLERS_MAX: u16 = 1024;
-/// Engines in a row whose controllers have different numbers.
-const ENGINES_APART: u64 = 63;
-
-/// Numbers of the controllers of a volume's engine in that epoch.
-fn controller_numbers(epoch: u64) -> RangeInclusive<u16> {
-    // Less than ENGINES_APART, which fits.
-    let turn = u16::try_from(epoch % ENGINES_APART).unwrap_or(0);
-    let first = 1 + turn * CONTROLLERS_MAX;
-    first..=first + CONTROLLERS_MAX - 1
-}
-
-/// Exports the mirror to the allowed hosts, who are to use it.
-pub(super) async fn export(
-    client: &Client,
-    wish: &EngineWish,
-    epoch: u64,
-    address: SocketAddr,
-) -> Result<(), AgentError> {
-    let nqn = volume_nqn(&wish.volume);
-    if client.find_subsystem(&nqn).await?.is_none() {
-        let serial = crate::replica::serial(&wish.uuid);
-        let path = Some(controller_numbers(epoch));
-        let new = NewSubsystem { nqn: &nqn, serial: &serial, model: "Addax Volume", max_namespaces: 1, path };
-        client.nvmf_create_subsystem(&new).await?;
-    }
-    let found = client.find_subsystem(&nqn).await?;
-    let found =
-        found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} is not there after its creation")))?;
-    if found.namespaces.is_empty() {
-        client.nvmf_subsystem_add_ns(&nqn, 1, &mirror_name(&wish.volume), wish.uuid).await?;
-    }
-    set_hosts(client, &nqn, &found.hosts(), &wish.admitted_hosts()).await?;
-    let listener = Listener::tcp(address);
-    if found.listens(&listener) {
-        // What a closing that failed has left.
-        client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, PathUse::Optimized).await?;
-    } else {
-        client.nvmf_subsystem_add_listener(&nqn, &listener).await?;
-    }
-    Ok(())
-}
-
-/// Tells hosts to use this path no more, and to keep their commands. That they do not hear it costs them nothing but an
-/// error by which they find it out.
-pub(super) async fn leave_path(client: &Client, volume: &str, address: SocketAddr) {
-    let (nqn, listener) = (volume_nqn(volume), Listener::tcp(address));
-    if let Err(error) = client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, PathUse::Inaccessible).await {
-        tracing::warn!(volume, %error, "hosts are not told that this path is closed");
-    }
-}
-
-/// Makes the allow-list of the volume what is wanted. Sessions of hosts that go are ended and drained.
-pub(super) async fn allow_only(client: &Client, volume: &str, hosts: &[String]) -> Result<(), AgentError> {
-    let nqn = volume_nqn(volume);
-    let found = client.find_subsystem(&nqn).await?;
-    let found = found.ok_or_else(|| AgentError::Unavailable(format!("volume '{volume}' is not exported now")))?;
-    Ok(set_hosts(client, &nqn, &found.hosts(), hosts).await?)
-}
-
-async fn set_hosts(client: &Client, nqn: &str, has: &BTreeSet<String>, wanted: &[String]) -> Result<(), RpcError> {
-    for host in has.iter().filter(|host| !wanted.contains(host)) {
-        client.nvmf_subsystem_remove_host(nqn, host, DRAIN_DEADLINE).await?;
-    }
-    for host in wanted.iter().collect::<BTreeSet<_>>().into_iter().filter(|host| !has.contains(*host)) {
-        client
-            .call("nvmf_subsystem_add_host", serde_json::json!({"nqn": nqn, "host": host}), crate::rpc::CALL_DEADLINE)
-            .await?;
-    }
-    Ok(())
-}
-
 /// UUID of a volume's mirror device; not the namespace's, so that a loop-back connection could show both.
 pub(super) fn mirror_uuid(volume_uuid: &Uuid) -> Uuid {
     Uuid::new_v5(volume_uuid, b"mirror")
@@ -276,8 +195,13 @@ mod tests {
 
     #[test]
     fn controllers_are_told_apart_by_volume_replica_and_epoch() {
-        let identity =
-            Identity { volume: "v".to_owned(), epoch: 12, instance: "e".to_owned(), lineage: "l".to_owned() };
+        let identity = Identity {
+            volume: "v".to_owned(),
+            epoch: 12,
+            instance: "e".to_owned(),
+            lineage: "l".to_owned(),
+            keys: Keys::default(),
+        };
         let name = controller_name(&identity, "v-r-1");
         assert_eq!(parse_controller(&name), Some(("v", "v-r-1", 12)));
         for other in ["m.v-r-1", "m.v.r", "m.v.r.x", "other"] {

@@ -17,6 +17,7 @@ mod array;
 mod build;
 mod device;
 mod events;
+mod frontend;
 mod open;
 mod owner;
 mod peers;
@@ -33,6 +34,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use addax_api::access::Frontend;
 use addax_api::name;
 use addax_proto::engine_v1 as pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -48,7 +50,7 @@ use crate::machine::Machine;
 use crate::replica::check_size;
 use crate::rpc::MirrorOptions;
 use crate::state::slots::SlotsError;
-use crate::state::{EngineStore, EngineWish, MemberWish};
+use crate::state::{EngineStore, EngineWish, MemberWish, Terms};
 use crate::supervise::PlaneStatus;
 use crate::supervise::isolated::Isolator;
 use owner::{Command, Owner};
@@ -261,7 +263,7 @@ impl Engines {
                 self.spawn(wish.clone(), true)
             }
         };
-        self.ask(&handle, |reply| Command::Start { wish, reply }).await
+        self.ask(&handle, |reply| Command::Start { wish: Box::new(wish), reply }).await
     }
 
     /// Closes a volume. Absent is fine.
@@ -302,14 +304,15 @@ impl Engines {
         self.ask(&handle, |reply| Command::RemoveReplica { replica, reply }).await
     }
 
-    /// Replaces the allow-list.
+    /// Replaces the allow-list and its terms.
     ///
     /// # Errors
     /// See [`AgentError`].
-    pub async fn set_hosts(&self, volume: &str, hosts: Vec<String>) -> Result<pb::Engine, AgentError> {
+    pub async fn set_hosts(&self, request: pb::SetAllowedHostsRequest) -> Result<pb::Engine, AgentError> {
+        let pb::SetAllowedHostsRequest { volume, allowed_hosts: hosts, terms } = request;
         check_hosts(&hosts)?;
-        let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
-        self.ask(&handle, |reply| Command::SetHosts { hosts, reply }).await
+        let (handle, terms) = (self.handle(&volume).ok_or_else(|| not_found(&volume))?, parse_terms(terms)?);
+        self.ask(&handle, |reply| Command::SetHosts { hosts, terms, reply }).await
     }
 
     /// Takes a snapshot of a volume on all its replicas in sync.
@@ -439,6 +442,13 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         return Err(invalid("replicas", request.replicas.len(), format!("1 to {MEMBERS_MAX} members are allowed")));
     }
     check_hosts(&request.allowed_hosts)?;
+    let frontend = match pb::Frontend::try_from(request.frontend) {
+        Ok(pb::Frontend::Nvmf) => Frontend::Nvmf,
+        Ok(pb::Frontend::Nbd) => Frontend::Nbd,
+        Ok(pb::Frontend::Ublk) => Frontend::Ublk,
+        Ok(pb::Frontend::Vhost) => Frontend::Vhost,
+        Err(_) => return Err(invalid("frontend", request.frontend, "nvmf, nbd, ublk and vhost are allowed")),
+    };
     let mut members = BTreeMap::new();
     for member in request.replicas {
         let member = parse_member(member)?;
@@ -452,11 +462,20 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         uuid,
         members,
         allowed_hosts: request.allowed_hosts,
+        terms: parse_terms(request.terms)?,
+        frontend,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
         leg_keys: Keys::generate(request.encrypted_legs)?,
         image: request.image,
         ..EngineWish::default()
     })
+}
+
+fn parse_terms(terms: Option<pb::Terms>) -> Result<Terms, AgentError> {
+    match terms.unwrap_or_default() {
+        terms if terms.secrets.len() <= HOSTS_MAX => Ok(Terms::parse(terms)),
+        terms => Err(invalid("terms.secrets", terms.secrets.len(), format!("at most {HOSTS_MAX} are allowed"))),
+    }
 }
 
 fn parse_member(member: pb::Member) -> Result<MemberWish, AgentError> {

@@ -51,7 +51,7 @@ use super::{EngineContext, Left, RevertRequest, Signals, Wishes};
 use crate::error::AgentError;
 use crate::replica::HeadWish;
 use crate::rpc::{MirrorConfig, MirrorIntegrity, MirrorLeg};
-use crate::state::{EngineWish, MemberWish};
+use crate::state::{EngineWish, MemberWish, Terms};
 use crate::supervise::process::ProcessId;
 use crate::supervise::{Plane, PlaneStatus};
 
@@ -71,11 +71,11 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 /// What an owner is asked for.
 #[derive(Debug)]
 pub(super) enum Command {
-    Start { wish: EngineWish, reply: Reply<pb::Engine> },
+    Start { wish: Box<EngineWish>, reply: Reply<pb::Engine> },
     Stop { reply: Reply<u64> },
     AddReplica { member: MemberWish, reply: Reply<pb::Engine> },
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
-    SetHosts { hosts: Vec<String>, reply: Reply<pb::Engine> },
+    SetHosts { hosts: Vec<String>, terms: Terms, reply: Reply<pb::Engine> },
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<Left> },
@@ -116,6 +116,8 @@ struct Open {
     integrity: Option<MirrorIntegrity>,
     /// Why the frontend is not there yet.
     unexported: Option<String>,
+    /// Where a frontend for the node itself is.
+    path: String,
     /// Its closing has begun: no host may write any more.
     closing: bool,
     stop_swaps: CancellationToken,

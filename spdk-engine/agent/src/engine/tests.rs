@@ -287,6 +287,10 @@ fn in_sync(arbiter: &MemoryArbiter) -> Vec<String> {
     arbiter.get("v").unwrap().in_sync.iter().map(|replica| replica.as_str().to_owned()).collect()
 }
 
+fn allow(allowed_hosts: Vec<String>) -> pb::SetAllowedHostsRequest {
+    pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts, terms: None }
+}
+
 #[tokio::test]
 async fn a_volume_opens_with_all_members_promoted_and_is_closed_cleanly() {
     let cluster = cluster(3).await;
@@ -474,13 +478,13 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     // Being wanted goes on: that is no detaching. Another host was never attached.
     let other = "nqn.2014-08.org.example:host-2";
     let engines = cluster.nodes[0].services.engines.clone();
-    engines.set_hosts("v", vec![HOST.to_owned(), other.to_owned()]).await.unwrap();
+    engines.set_hosts(allow(vec![HOST.to_owned(), other.to_owned()])).await.unwrap();
     assert_eq!(cluster.nodes[0].admitted(), [other]);
     let told = |state: &crate::fake_plane::FakeState| !state.called("hosts_detached").is_empty();
     assert!(!told(&cluster.nodes[0].plane.state.lock().unwrap()));
-    engines.set_hosts("v", vec![other.to_owned()]).await.unwrap();
+    engines.set_hosts(allow(vec![other.to_owned()])).await.unwrap();
     assert!(told(&cluster.nodes[0].plane.state.lock().unwrap()));
-    let engine = engines.set_hosts("v", vec![HOST.to_owned(), other.to_owned()]).await.unwrap();
+    let engine = engines.set_hosts(allow(vec![HOST.to_owned(), other.to_owned()])).await.unwrap();
     assert_eq!(cluster.nodes[0].admitted(), [HOST, other]);
     assert!(engine.message.is_empty(), "{}", engine.message);
 }
@@ -794,7 +798,7 @@ async fn hosts_are_replaced() {
     let cluster = cluster(1).await;
     cluster.open(0).await;
     let hosts = vec!["nqn.2014-08.org.example:host-2".to_owned()];
-    let engine = cluster.nodes[0].services.engines.set_hosts("v", hosts.clone()).await.unwrap();
+    let engine = cluster.nodes[0].services.engines.set_hosts(allow(hosts.clone())).await.unwrap();
     assert_eq!(engine.allowed_hosts, hosts);
     let state = cluster.nodes[0].plane.state.lock().unwrap();
     let subsystem = &state.subsystems["nqn.2026-11.io.addax:volume:v"];

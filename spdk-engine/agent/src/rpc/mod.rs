@@ -12,6 +12,7 @@
 
 mod addax;
 mod framing;
+mod frontends;
 mod looks;
 mod lvol;
 mod raid;

@@ -265,8 +265,7 @@ impl pb::engines_server::Engines for Services {
     }
 
     async fn set_allowed_hosts(&self, request: Request<pb::SetAllowedHostsRequest>) -> Answer<pb::Engine> {
-        let request = request.into_inner();
-        answer(self.engines.set_hosts(&request.volume, request.allowed_hosts).await)
+        answer(self.engines.set_hosts(request.into_inner()).await)
     }
 
     async fn create_snapshot(&self, request: Request<pb::CreateSnapshotRequest>) -> Answer<pb::Snapshot> {

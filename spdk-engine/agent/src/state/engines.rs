@@ -12,8 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use addax_api::access::Frontend;
 use serde::{Deserialize, Serialize};
 
+use super::Terms;
 use super::slots::{Slots, SlotsError};
 use crate::keys::Keys;
 use crate::rpc::MirrorOptions;
@@ -51,6 +53,12 @@ pub struct EngineWish {
     pub members: BTreeMap<String, MemberWish>,
     /// Hosts that may connect.
     pub allowed_hosts: Vec<String>,
+    /// On what terms they are served.
+    #[serde(default)]
+    pub terms: Terms,
+    /// How they reach it.
+    #[serde(default)]
+    pub frontend: Frontend,
     /// What the volume has chosen.
     #[serde(default)]
     pub options: MirrorOptions,
@@ -87,9 +95,10 @@ pub struct Served {
 }
 
 impl EngineWish {
-    /// Hosts that are let in.
-    pub fn admitted_hosts(&self) -> Vec<String> {
-        self.allowed_hosts.iter().filter(|host| !self.must_detach.contains(*host)).cloned().collect()
+    /// Hosts that are let in, each with what it has to show.
+    pub fn admitted_hosts(&self) -> BTreeMap<&str, Keys> {
+        let welcome = self.allowed_hosts.iter().filter(|host| !self.must_detach.contains(*host));
+        welcome.filter_map(|host| Some((host.as_str(), self.terms.keys_of(host)?))).collect()
     }
 
     /// Hosts that are not wanted any more have detached.
@@ -181,10 +190,10 @@ mod tests {
         };
         wish.allowed_hosts = vec!["h2".to_owned(), "h3".to_owned()];
         wish.forget_detached();
-        assert_eq!(wish.admitted_hosts(), ["h3"]);
+        assert!(wish.admitted_hosts().into_keys().eq(["h3"]));
         wish.allowed_hosts = vec!["h1".to_owned()];
         wish.forget_detached();
-        assert!(wish.must_detach.is_empty() && wish.admitted_hosts() == ["h1"]);
+        assert!(wish.must_detach.is_empty() && wish.admitted_hosts().into_keys().eq(["h1"]));
     }
 
     #[test]

@@ -13,9 +13,11 @@
 mod disks;
 mod engines;
 pub mod slots;
+mod terms;
 
 pub use disks::{DiskIdentity, DiskRecord, DiskStore, DiskWish, Forming, Place};
 pub use engines::{EngineStore, EngineWish, MemberWish, Served};
+pub use terms::Terms;
 
 use std::collections::BTreeSet;
 use std::fs;

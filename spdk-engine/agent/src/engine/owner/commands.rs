@@ -16,16 +16,16 @@ use tokio::time::Instant;
 
 use super::telling::is_named;
 use super::{CLOSE_DEADLINE, Command, Owner, Phase, REMOVE_DEADLINE};
-use crate::engine::build;
+use crate::engine::{build, frontend};
 use crate::error::AgentError;
 use crate::rpc::MirrorState;
-use crate::state::{EngineWish, MemberWish};
+use crate::state::{EngineWish, MemberWish, Terms};
 
 impl Owner {
     pub(super) async fn apply(&mut self, command: Command) {
         match command {
             Command::Start { wish, reply } => {
-                let result = self.start(wish).await;
+                let result = self.start(*wish).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
             Command::AddReplica { member, reply } => {
@@ -36,8 +36,8 @@ impl Owner {
                 let result = self.remove_replica(&replica).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
-            Command::SetHosts { hosts, reply } => {
-                let result = self.set_hosts(hosts).await;
+            Command::SetHosts { hosts, terms, reply } => {
+                let result = self.set_hosts(hosts, terms).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
             Command::Snapshot { snapshot, reply } => {
@@ -75,10 +75,15 @@ impl Owner {
             return Err(AgentError::Exists(text));
         }
         let EngineWish { instances, served, must_detach, own_port, .. } = self.wish.clone();
-        let mut wish = EngineWish { instances, served, must_detach, own_port, ..asked };
-        // A mirror that runs, or is found running, connects again with the keys that it has.
-        if !matches!(self.phase, Phase::Lost(_)) {
-            wish.leg_keys = self.wish.leg_keys.clone();
+        let terms = asked.terms.clone().after(&self.wish.terms);
+        let mut wish = EngineWish { instances, served, must_detach, own_port, terms, ..asked };
+        if matches!(self.phase, Phase::Lost(_)) {
+            // The volume has been elsewhere: who waits at the old frontend must not go on with what it remembers.
+            let plane = self.context.plane.borrow().plane.clone();
+            frontend::withdraw(plane.as_deref(), &self.wish).await?;
+        } else {
+            // A mirror that runs, or is found running, connects again with the keys that it has, and keeps its frontend.
+            (wish.leg_keys, wish.frontend) = (self.wish.leg_keys.clone(), self.wish.frontend);
         }
         wish.forget_detached();
         // A replica that still has a leg or a place in the record stays known even if the manager leaves it out.
@@ -90,7 +95,11 @@ impl Owner {
             }
         }
         let hosts_changed = wish.allowed_hosts != self.wish.allowed_hosts;
+        let terms_changed = wish.terms != self.wish.terms;
         self.keep(wish).await?;
+        if terms_changed && !hosts_changed {
+            self.allow_hosts().await?;
+        }
         if self.image.send_replace(self.wish.image.clone()) != self.wish.image && !hosts_changed {
             // Another image is no reason to take the volume from an engine that has opened it since.
             return Ok(());
@@ -114,8 +123,8 @@ impl Owner {
         Ok(())
     }
 
-    async fn set_hosts(&mut self, hosts: Vec<String>) -> Result<(), AgentError> {
-        let mut wish = EngineWish { allowed_hosts: hosts, ..self.wish.clone() };
+    async fn set_hosts(&mut self, hosts: Vec<String>, terms: Terms) -> Result<(), AgentError> {
+        let mut wish = EngineWish { allowed_hosts: hosts, terms: terms.after(&self.wish.terms), ..self.wish.clone() };
         wish.forget_detached();
         self.keep(wish).await?;
         self.allow_hosts().await?;
@@ -123,14 +132,19 @@ impl Owner {
         Ok(())
     }
 
-    async fn allow_hosts(&self) -> Result<(), AgentError> {
-        match &self.phase {
-            Phase::Open(open) => {
-                build::allow_only(&open.plane.client, &self.wish.volume, &self.wish.admitted_hosts()).await
+    async fn allow_hosts(&mut self) -> Result<(), AgentError> {
+        // The export will have them.
+        let Phase::Open(open) = &mut self.phase else { return Ok(()) };
+        match frontend::admit(&open.plane, &self.wish).await {
+            Ok(path) => open.path = path,
+            Err(error) => {
+                // Managers are told the wish, so none would ask again.
+                open.unexported.get_or_insert_with(|| error.to_string());
+                self.mend_soon();
+                return Err(error);
             }
-            // The export will have them.
-            _ => Ok(()),
         }
+        Ok(())
     }
 
     async fn add_replica(&mut self, member: MemberWish) -> Result<(), AgentError> {
@@ -237,7 +251,7 @@ impl Owner {
                 self.phase = closed();
             }
             Phase::Open(open) => {
-                build::leave_path(&open.plane.client, &self.wish.volume, self.context.data_address).await;
+                frontend::leave(&open.plane, &self.wish, self.context.data_address).await;
                 let done = open.device.close(&open.plane.client, &self.wish.volume, CLOSE_DEADLINE).await;
                 let is_closed =
                     |found: &Option<MirrorState>| found.as_ref().is_some_and(|found| found.state == "closed");
@@ -256,6 +270,7 @@ impl Owner {
             Phase::Waiting { .. } | Phase::Lost(_) => {}
         }
         let plane = self.context.plane.borrow().plane.clone().filter(|plane| plane.can_serve());
+        frontend::withdraw(plane.as_deref(), &self.wish).await?;
         if let Some(plane) = plane {
             build::sweep(&plane, &self.wish.volume).await?;
         }

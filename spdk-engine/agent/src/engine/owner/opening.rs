@@ -21,8 +21,9 @@ use uuid::Uuid;
 
 use super::{MEND, Open, Opening, Owner, PAUSE_MAX, PAUSE_MIN, Phase};
 use crate::arbiter::{config_to_mirror, mirror_to_config};
-use crate::engine::build::{self, Identity};
+use crate::engine::build::Identity;
 use crate::engine::device::Device;
+use crate::engine::frontend;
 use crate::engine::open::{Attempt, OpenFailure, Opened, Progress, open};
 use crate::engine::swaps::SwapServer;
 use crate::error::AgentError;
@@ -249,6 +250,7 @@ impl Owner {
             hosts_must_detach: opened.hosts_must_detach,
             integrity: None,
             unexported: Some("not exported yet".to_owned()),
+            path: String::new(),
             closing: opened.closing,
             stop_swaps,
         }));
@@ -262,9 +264,8 @@ impl Owner {
         if open.closing {
             return;
         }
-        let (client, epoch) = (&open.plane.client, open.identity.epoch);
-        let result = build::export(client, &self.wish, epoch, self.context.data_address).await;
-        open.unexported = result.err().map(|error| error.to_string());
+        let result = frontend::export(&open.plane, &self.wish, open.identity.epoch, self.context.data_address).await;
+        open.unexported = result.map(|path| open.path = path).err().map(|error| error.to_string());
         if let Some(reason) = &open.unexported {
             tracing::warn!(volume = %self.wish.volume, %reason, "cannot export the volume yet");
             self.mend_soon();

@@ -13,10 +13,13 @@ use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 
 use super::{Open, Owner, Phase};
+use crate::engine::frontend;
 use crate::hub::Key;
 use crate::rpc::{MirrorConfig, MirrorIntegrity, MirrorPlace};
 use crate::state::{BLOCK_SIZE, EngineWish};
 
+/// Problems of hosts that are told at a time.
+const PROBLEMS_MAX: usize = 3;
 const FROZEN: &str = "writes wait: the in-sync set may not shrink further";
 const LEASE_WAIT: &str =
     "a replica cannot be reached: waits until an older engine can answer no reads from it any more";
@@ -70,6 +73,9 @@ impl Owner {
             engine_instance: open.map(|open| open.identity.instance.clone()).unwrap_or_default(),
             replicas: open.map(|open| self.describe_replicas(open)).unwrap_or_default(),
             allowed_hosts: self.wish.allowed_hosts.clone(),
+            terms: Some(self.wish.terms.describe()),
+            access_problem: self.access_problem(),
+            path: open.map(|open| open.path.clone()).unwrap_or_default(),
             config_number: open.map_or(0, |open| open.config.config_number),
             best_effort: open.is_some_and(|open| open.device.is_best_effort()),
             record_old: self.record_old,
@@ -81,6 +87,16 @@ impl Owner {
             trim: self.signals.lock().trim.clone(),
             integrity: open.and_then(|open| open.integrity.as_ref()).map(describe_integrity),
         }
+    }
+
+    fn access_problem(&self) -> String {
+        let mut problems: Vec<String> = self.wish.terms.problems().collect();
+        if let Phase::Open(open) = &self.phase {
+            problems.extend(frontend::problems(&open.plane, &self.wish));
+            problems.extend(open.unexported.clone().filter(|_| self.wish.frontend.is_local() && !open.closing));
+        }
+        problems.truncate(PROBLEMS_MAX);
+        problems.join(". ")
     }
 
     fn describe_replicas(&self, open: &Open) -> Vec<pb::ReplicaMode> {

@@ -1,0 +1,168 @@
+//! `addax host-secret create|rotate|export|ls|rm`: Secrets with the keys that hosts have to show.
+//!
+//! *Invariant.* No key is printed, and none is taken from the command line: `export` writes files that are their owner's alone.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use addax_agent::keys::Key;
+use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
+use addax_api::{Engine, ObjectMeta, Volume};
+use anyhow::{Context, Result, ensure};
+use clap::Subcommand;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::{Client, ResourceExt};
+use serde::Serialize;
+
+use super::{api, api_error};
+use crate::output::{self, Format};
+
+/// All entries that count.
+const ENTRIES: [&str; 3] = [ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK];
+
+#[derive(Debug, Subcommand)]
+pub enum HostSecretVerb {
+    /// Make a Secret with new keys, by which a host and a volume prove themselves to each other (DH-HMAC-CHAP).
+    #[command(after_help = "Example: addax host-secret create db1 --tls\n         \
+                            addax volume attach data --node node-1 --host-nqn NQN --host-secret db1")]
+    Create {
+        /// Name of the Secret.
+        name: String,
+        /// Also a key for TLS, without which the host is refused then.
+        #[arg(long)]
+        tls: bool,
+        /// Only the host proves itself.
+        #[arg(long)]
+        one_way: bool,
+    },
+    /// Replace all keys of a Secret. Hosts that are connected stay; they need the new keys before they connect again.
+    #[command(after_help = "Example: addax host-secret rotate db1 && addax host-secret export db1 --to /etc/nvme")]
+    Rotate {
+        /// Name of the Secret.
+        name: String,
+    },
+    /// Write the keys of a Secret into files NAME.ENTRY, for its host.
+    #[command(after_help = "Example: addax host-secret export db1 --to /etc/nvme")]
+    Export {
+        /// Name of the Secret.
+        name: String,
+        /// The folder.
+        #[arg(long, value_name = "FOLDER")]
+        to: PathBuf,
+    },
+    /// List the Secrets that have keys of hosts, and the volumes that use them.
+    #[command(after_help = "Example: addax host-secret ls")]
+    Ls,
+    /// Remove a Secret that no volume uses.
+    #[command(after_help = "Example: addax host-secret rm db1")]
+    Rm {
+        /// Name of the Secret.
+        name: String,
+    },
+}
+
+/// A Secret without its keys.
+#[derive(Serialize)]
+struct Summary {
+    name: String,
+    entries: Vec<&'static str>,
+    volumes: Vec<String>,
+}
+
+pub async fn run(client: &Client, verb: HostSecretVerb, format: Format) -> Result<()> {
+    let secrets = api::<Secret>(client);
+    let shown = match verb {
+        HostSecretVerb::Create { name, tls, one_way } => {
+            let entries = [Some(ENTRY_DHCHAP), (!one_way).then_some(ENTRY_DHCHAP_CTRLR), tls.then_some(ENTRY_PSK)];
+            let secret = Secret {
+                metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
+                data: Some(new_keys(entries.into_iter().flatten())?),
+                ..Secret::default()
+            };
+            vec![secrets.create(&PostParams::default(), &secret).await.map_err(api_error)?]
+        }
+        HostSecretVerb::Rotate { name } => {
+            let mut secret = find(client, &name).await?;
+            let keys = new_keys(entries(&secret))?;
+            secret.data.get_or_insert_default().extend(keys);
+            vec![secrets.replace(&name, &PostParams::default(), &secret).await.map_err(api_error)?]
+        }
+        HostSecretVerb::Export { name, to } => {
+            let secret = find(client, &name).await?;
+            let keys = secret.data.iter().flatten().filter(|(entry, _)| ENTRIES.contains(&entry.as_str()));
+            let files: Result<Vec<String>> =
+                keys.map(|(entry, key)| export(&to, &format!("{name}.{entry}"), &key.0)).collect();
+            return output::print(format, &["file"], &files?, |file| vec![file.clone()]);
+        }
+        HostSecretVerb::Ls => secrets.list(&ListParams::default()).await.map_err(api_error)?.items,
+        HostSecretVerb::Rm { name } => {
+            find(client, &name).await?;
+            let volumes = users(client).await?.remove(&name).unwrap_or_default();
+            ensure!(volumes.is_empty(), "Secret {name} is used by the volumes {}", volumes.join(", "));
+            return secrets.delete(&name, &DeleteParams::default()).await.map(drop).map_err(api_error);
+        }
+    };
+    let mut users = users(client).await?;
+    let summary = |secret: &Secret| {
+        let name = secret.name_any();
+        Summary { entries: entries(secret), volumes: users.remove(&name).unwrap_or_default(), name }
+    };
+    let all: Vec<Summary> = shown.iter().map(summary).filter(|found| !found.entries.is_empty()).collect();
+    output::print(format, &["name", "entries", "volumes"], &all, |found| {
+        vec![found.name.clone(), found.entries.join(", "), found.volumes.join(", ")]
+    })
+}
+
+/// The Secret of that name, if it is a host's.
+pub(super) async fn find(client: &Client, name: &str) -> Result<Secret> {
+    let found = api::<Secret>(client).get_opt(name).await.map_err(api_error)?;
+    let found =
+        found.with_context(|| format!("Secret {name:?} does not exist: 'addax host-secret create {name}' makes it"))?;
+    ensure!(!entries(&found).is_empty(), "Secret {name} has none of the entries {}", ENTRIES.join(", "));
+    Ok(found)
+}
+
+/// Those of its entries that are keys of a host.
+pub(super) fn entries(secret: &Secret) -> Vec<&'static str> {
+    ENTRIES.into_iter().filter(|entry| secret.data.as_ref().is_some_and(|data| data.contains_key(*entry))).collect()
+}
+
+fn new_keys(entries: impl IntoIterator<Item = &'static str>) -> Result<BTreeMap<String, ByteString>> {
+    let new = |entry: &str| {
+        let key = if entry == ENTRY_PSK { Key::new_psk() } else { Key::new_dhchap() }?;
+        Ok((entry.to_owned(), ByteString(key.text().into())))
+    };
+    entries.into_iter().map(new).collect()
+}
+
+/// Replaces the file as a whole, by one that is its owner's alone whatever was there.
+fn export(folder: &Path, name: &str, key: &[u8]) -> Result<String> {
+    let path = folder.join(name);
+    let write = || {
+        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        file.write_all(key)?;
+        file.as_file().sync_all()?;
+        Ok::<_, std::io::Error>(file.persist(&path)?)
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(path.display().to_string())
+}
+
+/// By Secret, the volumes that name it or are attached with it.
+async fn users(client: &Client) -> Result<BTreeMap<String, Vec<String>>> {
+    let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    let engines = api::<Engine>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    let named = volumes.iter().map(|volume| (volume.name_any(), &volume.spec.host_secrets));
+    let attached = engines.iter().map(|engine| (engine.spec.volume_name.clone(), &engine.spec.terms.host_secrets));
+    let mut users: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (volume, secrets) in named.chain(attached) {
+        for secret in secrets.values() {
+            let known = users.entry(secret.clone()).or_default();
+            known.extend((!known.contains(&volume)).then(|| volume.clone()));
+        }
+    }
+    Ok(users)
+}

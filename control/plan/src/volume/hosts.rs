@@ -1,0 +1,85 @@
+//! Who may reach a volume's engine, on what terms, and when hosts are told where it is.
+//!
+//! *Rules.* The hosts are the volume's own and those of the tickets that hold it on the engine's node; with a frontend for the node
+//! itself, that node alone. A Secret that the volume names for a host goes before one that a ticket names.
+//!
+//! *Invariant.* A host and its Secret reach the engine in one change, so that it is never let in without.
+
+use addax_api::access::{Frontend, Terms};
+use addax_api::nqn::LOCAL_HOST;
+use addax_api::placement::DataLocality;
+use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint};
+use addax_api::{Engine, condition};
+
+use super::{Pass, revert};
+use crate::balance;
+
+/// The hosts of a new engine on that node, and their terms.
+pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, Terms) {
+    let spec = &pass.new.spec;
+    let mut terms = Terms { qos: spec.qos, ..Terms::default() };
+    // What hosts remember of a volume is wrong once it is reverted.
+    if spec.frontend == Frontend::None || revert::is_under_way(pass) || balance::hosts_wait(pass) {
+        return (Vec::new(), terms);
+    }
+    let tickets = pass.observed.attachments.get(pass.name).into_iter().flat_map(|found| found.spec.tickets.values());
+    let mut tickets = tickets.filter(|ticket| ticket.node_id == node);
+    if frontend.is_local() {
+        let is_used = tickets.any(|ticket| ticket.type_.is_for_hosts());
+        return (is_used.then(|| LOCAL_HOST.to_owned()).into_iter().collect(), terms);
+    }
+    let mut hosts = spec.allowed_hosts.clone();
+    for asked in tickets.map(|ticket| &ticket.parameters) {
+        hosts.extend(asked.allowed_hosts.iter().cloned());
+        let with_secret = asked.allowed_hosts.iter().filter(|_| !asked.host_secret.is_empty());
+        terms.host_secrets.extend(with_secret.map(|host| (host.clone(), asked.host_secret.clone())));
+    }
+    hosts.sort();
+    hosts.dedup();
+    let own = spec.host_secrets.iter().filter(|(host, _)| hosts.contains(host));
+    terms.host_secrets.extend(own.map(|(host, secret)| (host.clone(), secret.clone())));
+    (hosts, terms)
+}
+
+/// The same of an engine that goes on. One that no ticket holds any more is closed next, in order; who would be refused
+/// before that could lose commands that are to wait for the next engine.
+pub(super) fn kept(pass: &Pass<'_>, engine: &Engine) -> (Vec<String>, Terms) {
+    let node = engine.spec.node_id.as_str();
+    let attachment = pass.observed.attachments.get(pass.name);
+    let is_held = attachment.is_none_or(|found| found.spec.tickets.values().any(|ticket| ticket.node_id == node));
+    if is_held || revert::is_under_way(pass) {
+        wanted(pass, node, engine.spec.frontend)
+    } else {
+        (engine.spec.allowed_hosts.clone(), engine.spec.terms.clone())
+    }
+}
+
+/// Whether hosts that had to wait, for a copy on the node or for their keys, still do: they are told where to connect only when
+/// the engine lets them in.
+pub(super) fn wait(pass: &Pass<'_>, engine: &Engine) -> bool {
+    let Some(status) = &engine.status else { return true };
+    let is_shut =
+        || balance::hosts_wait(pass) || kept(pass, engine).0.iter().any(|host| !status.allowed_hosts.contains(host));
+    let lacks_keys = !status.access_problem.is_empty() && !engine.spec.terms.host_secrets.is_empty();
+    lacks_keys || (pass.old.spec.data_locality == DataLocality::StrictLocal && is_shut())
+}
+
+/// Where hosts reach the engine.
+pub(super) fn endpoint(engine: &Engine) -> Option<Endpoint> {
+    let (status, uuid) = (engine.status.as_ref()?, &engine.spec.uuid);
+    match engine.spec.frontend.is_local() {
+        true => (!status.path.is_empty()).then(|| Endpoint::local(&status.path, uuid)),
+        false => Some(Endpoint::new(status.endpoint.as_ref()?, uuid)),
+    }
+}
+
+/// Tells what the engine has against hosts.
+pub(super) fn judge(pass: &mut Pass<'_>) {
+    let problem = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.access_problem.as_str());
+    match problem.filter(|problem| !problem.is_empty()) {
+        Some(problem) => pass.set_condition(CONDITION_ACCESSIBLE, false, "NotAsWanted", problem),
+        None => {
+            condition::remove(&mut pass.status().conditions, CONDITION_ACCESSIBLE);
+        }
+    }
+}

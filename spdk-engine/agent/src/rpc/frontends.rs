@@ -1,0 +1,76 @@
+//! Methods for limits, and for the frontends beside NVMe/TCP, typed. All can be repeated; errors are [`RpcError`].
+
+use std::time::Duration;
+
+use addax_proto::engine_v1 as pb;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::lvol::absent_is_fine;
+use super::{CALL_DEADLINE, Client, RpcError};
+
+/// Deadline of a call that waits for I/O to end, or for the kernel to notice that a process has.
+const SETTLE_DEADLINE: Duration = Duration::from_secs(60);
+
+impl Client {
+    /// Sets those limits of a device that SPDK has.
+    pub(crate) async fn bdev_set_qos_limit(&self, device: &str, limits: &pb::Limits) -> Result<(), RpcError> {
+        let params = json!({"name": device, "rw_ios_per_sec": limits.iops, "rw_mbytes_per_sec": limits.mib_per_second,
+            "r_mbytes_per_sec": limits.read_mib_per_second, "w_mbytes_per_sec": limits.write_mib_per_second});
+        self.call("bdev_set_qos_limit", params, CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Sets all limits of a device.
+    pub(crate) async fn addax_set_qos(&self, device: &str, limits: &pb::Limits) -> Result<(), RpcError> {
+        let limits = json!({
+            "rw_ios_per_sec": limits.iops, "r_ios_per_sec": limits.read_iops, "w_ios_per_sec": limits.write_iops,
+            "rw_mbytes_per_sec": limits.mib_per_second, "r_mbytes_per_sec": limits.read_mib_per_second,
+            "w_mbytes_per_sec": limits.write_mib_per_second, "burst_ms": u64::from(limits.burst_seconds) * 1000,
+        });
+        self.call("addax_set_qos", json!({"name": device, "limits": limits}), CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Makes a device the only export of a socket, unless it is.
+    pub(crate) async fn ensure_nbd_export(&self, socket: &str, device: &str) -> Result<(), RpcError> {
+        let exports: Vec<Value> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
+        if exports.iter().any(|export| export["address"] == socket) {
+            return Ok(());
+        }
+        self.call("addax_nbd_add_export", json!({"address": socket, "bdev_name": device}), CALL_DEADLINE)
+            .await
+            .map(drop)
+    }
+
+    /// Ends that export and its connections.
+    pub(crate) async fn addax_nbd_remove_export(&self, socket: &str) -> Result<(), RpcError> {
+        absent_is_fine(self.call("addax_nbd_remove_export", json!({"address": socket}), SETTLE_DEADLINE).await)
+    }
+
+    /// Makes a device a disk of the kernel, or takes up the one that waits for it; its path.
+    pub(crate) async fn addax_ublk_attach_disk(&self, device: &str) -> Result<String, RpcError> {
+        #[derive(Deserialize)]
+        struct Disk {
+            ublk_device: String,
+        }
+        let disk: Disk = self.call_as("addax_ublk_attach_disk", json!({"bdev_name": device}), SETTLE_DEADLINE).await?;
+        Ok(disk.ublk_device)
+    }
+
+    /// Removes the kernel's disk of the device with that UUID.
+    pub(crate) async fn addax_ublk_detach_disk(&self, device: Uuid) -> Result<(), RpcError> {
+        self.call("addax_ublk_detach_disk", json!({"uuid": device}), SETTLE_DEADLINE).await.map(drop)
+    }
+
+    /// Serves a device at a vhost-user socket, or goes on with it there.
+    pub(crate) async fn addax_vhost_attach_controller(&self, socket: &str, device: &str) -> Result<(), RpcError> {
+        self.call("addax_vhost_attach_controller", json!({"ctrlr": socket, "dev_name": device}), SETTLE_DEADLINE)
+            .await
+            .map(drop)
+    }
+
+    /// Hangs up there, and removes the socket.
+    pub(crate) async fn addax_vhost_detach_controller(&self, socket: &str) -> Result<(), RpcError> {
+        self.call("addax_vhost_detach_controller", json!({"ctrlr": socket}), SETTLE_DEADLINE).await.map(drop)
+    }
+}

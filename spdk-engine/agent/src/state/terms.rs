@@ -1,0 +1,108 @@
+//! On what terms an engine serves its hosts, as the agent keeps them: with their keys, so that a volume is served again after a
+//! crash while no manager is there.
+//!
+//! *Invariants.* A host that is to show keys is never let in without. A Secret that goes, or is spoilt, locks nobody out: its
+//! last keys hold until the host is given another Secret, or none.
+
+use std::collections::BTreeMap;
+
+use addax_proto::engine_v1 as pb;
+use serde::{Deserialize, Serialize};
+
+use crate::keys::Keys;
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// By the NQNs of the hosts.
+    secrets: BTreeMap<String, HostSecret>,
+    /// The limits.
+    pub limits: pb::Limits,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct HostSecret {
+    name: String,
+    version: String,
+    /// The last ones that could be used.
+    keys: Option<Keys>,
+    /// Why these are not those of `version`.
+    problem: Option<String>,
+}
+
+impl Terms {
+    /// As a manager gives them. Keys that cannot be used are no error: the other hosts are not to suffer for them.
+    pub fn parse(terms: pb::Terms) -> Self {
+        let secret = |pb::HostSecret { host, name, version, keys }| {
+            let keys = match Keys::parse(keys.unwrap_or_default()) {
+                _ if version.is_empty() => Err("is not there".to_owned()),
+                Ok(keys) if keys == Keys::default() => Err("has neither a dhchapKey nor a psk".to_owned()),
+                parsed => parsed.map_err(|error| format!("cannot be used: {error}")),
+            };
+            (host, HostSecret { name, version, problem: keys.clone().err(), keys: keys.ok() })
+        };
+        Self { secrets: terms.secrets.into_iter().map(secret).collect(), limits: terms.limits.unwrap_or_default() }
+    }
+
+    /// These in the place of `old`, with its keys where they have none.
+    pub fn after(mut self, old: &Self) -> Self {
+        for (host, secret) in self.secrets.iter_mut().filter(|(_, secret)| secret.keys.is_none()) {
+            secret.keys = old.secrets.get(host).filter(|old| old.name == secret.name).and_then(|old| old.keys.clone());
+        }
+        self
+    }
+
+    /// What a host has to show, which may be nothing; `None` when that is not known.
+    pub fn keys_of(&self, host: &str) -> Option<Keys> {
+        self.secrets.get(host).map_or(Some(Keys::default()), |secret| secret.keys.clone())
+    }
+
+    /// For people: which Secrets cannot be used, and what follows.
+    pub fn problems(&self) -> impl Iterator<Item = String> {
+        self.secrets.iter().filter_map(|(host, secret)| {
+            let follows = if secret.keys.is_some() { "its last keys hold for" } else { "refused is" };
+            Some(format!("Secret '{}' {}; {follows} {host}", secret.name, secret.problem.as_ref()?))
+        })
+    }
+
+    /// As they were given, without keys.
+    pub fn describe(&self) -> pb::Terms {
+        let secret = |(host, HostSecret { name, version, .. }): (&String, &HostSecret)| pb::HostSecret {
+            host: host.clone(),
+            name: name.clone(),
+            version: version.clone(),
+            keys: None,
+        };
+        pb::Terms { secrets: self.secrets.iter().map(secret).collect(), limits: Some(self.limits) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn terms(name: &str, version: &str, keys: pb::Keys) -> Terms {
+        let secret = pb::HostSecret {
+            host: "h".to_owned(),
+            name: name.to_owned(),
+            version: version.to_owned(),
+            keys: Some(keys),
+        };
+        Terms::parse(pb::Terms { secrets: vec![secret], limits: None })
+    }
+
+    #[test]
+    fn a_secret_that_goes_or_is_spoilt_neither_opens_a_volume_nor_locks_its_host_out() {
+        let keys = Keys::generate(false).unwrap();
+        let good = terms("s", "1", keys.to_message());
+        assert_eq!((good.keys_of("h"), good.keys_of("other")), (Some(keys.clone()), Some(Keys::default())));
+        assert_eq!((good.problems().count(), good.describe().secrets[0].keys.clone()), (0, None));
+        let spoilt = pb::Keys { dhchap: "DHHC-1:00:x:".to_owned(), ..pb::Keys::default() };
+        for (version, given) in [("", pb::Keys::default()), ("2", pb::Keys::default()), ("2", spoilt)] {
+            let bad = terms("s", version, given.clone());
+            assert_eq!((bad.keys_of("h"), bad.problems().count()), (None, 1));
+            assert_eq!(bad.clone().after(&bad.after(&good)).keys_of("h"), Some(keys.clone()));
+            assert_eq!(terms("another", version, given).after(&good).keys_of("h"), None);
+        }
+    }
+}
