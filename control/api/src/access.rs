@@ -1,4 +1,4 @@
-//! How hosts reach a volume, and on what terms: its frontend, the Secrets of its hosts, its limits.
+//! How hosts reach a volume, and on what terms: its frontend, the Secrets of its hosts, its limits, its reservations.
 
 use std::collections::BTreeMap;
 
@@ -89,4 +89,36 @@ pub struct Terms {
     /// The limits.
     #[serde(default, skip_serializing_if = "is_default")]
     pub qos: Qos,
+}
+
+/// The NVMe reservations of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Reservations {
+    /// Raised by registrations and preemptions.
+    #[serde(default)]
+    #[schemars(range(min = 0, max = 4294967295_u32), with = "i64")]
+    pub generation: u32,
+    /// Whether hosts have asked that they persist through a loss of power. They do anyway.
+    #[serde(default)]
+    pub persists: bool,
+    /// The type of the reservation, 1 to 6 as in NVMe; 0 while nobody holds the volume.
+    #[serde(default, rename = "type")]
+    #[schemars(range(min = 0, max = 6))]
+    pub type_: u32,
+    /// The identifier of the host that holds it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
+    /// The hosts that are registered.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    pub registrants: Vec<Registrant>,
+}
+
+/// A host that is registered with a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Registrant {
+    /// Its identifier.
+    pub host: String,
+    /// Its reservation key, as 16 hexadecimal digits.
+    pub key: String,
 }

@@ -73,6 +73,10 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub frontend: Frontend,
 
+    /// Whether it offers them reservations: what the volume said when it was attached.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reservations: bool,
+
     /// UUID of the volume's namespace.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uuid: String,

@@ -12,7 +12,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Frontend, Qos, SECRET_NAME};
+use crate::access::{Frontend, Qos, Reservations, SECRET_NAME};
 use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
 use crate::kubernetes::Workload;
@@ -124,6 +124,11 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub qos: Qos,
 
+    /// Whether hosts can fence each other by NVMe reservations, from its next attachment on. These go with the volume from engine to
+    /// engine, so a change of them needs the API server.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reservations: bool,
+
     /// The fewest copies that must have a write before it is acknowledged. With fewer left the volume waits. It cannot
     /// change once the volume is made.
     #[serde(default = "default_min_in_sync")]
@@ -223,6 +228,7 @@ impl VolumeSpec {
             allowed_hosts: Vec::new(),
             host_secrets: BTreeMap::new(),
             qos: Qos::default(),
+            reservations: false,
             min_in_sync: default_min_in_sync(),
             checksums: false,
             write_through: false,
@@ -305,6 +311,10 @@ pub struct VolumeStatus {
     /// while there is no engine the agent that carries out `spec.recovery`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<VolumeConfig>,
+
+    /// Who is registered with it, and who holds it. Only the agent of the engine that the record names changes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reservations: Option<Box<Reservations>>,
 
     /// What operators did to the record, the newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

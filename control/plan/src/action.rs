@@ -307,6 +307,8 @@ pub enum AgentCall {
         terms: Terms,
         /// How they reach it.
         frontend: Frontend,
+        /// Whether it offers them reservations.
+        reservations: bool,
         /// UUID of the namespace.
         uuid: String,
         /// Whether checksums are kept.

@@ -241,6 +241,7 @@ impl<'a> Pass<'a> {
             allowed_hosts: spec.allowed_hosts.clone(),
             terms: spec.terms.clone(),
             frontend: spec.frontend,
+            reservations: spec.reservations,
             uuid: spec.uuid.clone(),
             checksums: spec.checksums,
             write_through: spec.write_through,

@@ -24,6 +24,9 @@ pub struct Choices {
     /// How hosts reach it: by NVMe/TCP, or on its node by NBD, as a block device, or by vhost-user. Holds from the next attachment on.
     #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "HOW")]
     frontend: Option<String>,
+    /// Let hosts fence each other by NVMe reservations. Holds from the next attachment on.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    reservations: Option<bool>,
     #[command(flatten)]
     #[serde(serialize_with = "given_limits")]
     qos: Limits,

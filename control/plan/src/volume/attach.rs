@@ -88,6 +88,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         allowed_hosts,
         terms,
         frontend,
+        reservations: pass.new.spec.reservations,
         uuid: pass.old.uid().unwrap_or_default(),
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,

@@ -21,6 +21,7 @@ use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use addax_api::access::Reservations;
 use addax_api::recovery::{self, RecoveryAccount, RecoveryOutcome};
 use addax_api::{NAMESPACE, Volume, VolumeConfig, VolumeStatus};
 use serde_json::json;
@@ -246,6 +247,42 @@ impl Arbiter for KubeArbiter {
 
     fn read_history<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<History, RecordError>> {
         Box::pin(async move { history_of(volume, &self.object(volume).await?) })
+    }
+
+    fn reservations<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Reservations, RecordError>> {
+        Box::pin(async move {
+            let kept = self.object(volume).await?.data["status"]["reservations"].take();
+            serde_json::from_value::<Option<_>>(kept).map(Option::unwrap_or_default).map_err(|error| {
+                tracing::error!(volume, %error, "the volume's reservations cannot be understood");
+                RecordError::Unavailable
+            })
+        })
+    }
+
+    fn put_reservations<'a>(
+        &'a self,
+        volume: &'a str,
+        instance: &'a str,
+        next: &'a Reservations,
+    ) -> BoxFuture<'a, Concluded> {
+        let attempts = async move {
+            loop {
+                let Ok((mut object, record)) = self.get(volume).await else { return Concluded::Unknown };
+                if record.engine_instance.as_str() != instance {
+                    return Concluded::Refused;
+                }
+                object.data["status"]["reservations"] = json!(next);
+                match self.write(volume, &object).await {
+                    Ok(_) => return Concluded::Done,
+                    Err(kube::Error::Api(status)) if status.code == 409 => {}
+                    Err(error) => {
+                        tracing::warn!(volume, %error, "reservations may not have been written");
+                        return Concluded::Unknown;
+                    }
+                }
+            }
+        };
+        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(Concluded::Unknown) })
     }
 
     fn conclude<'a>(

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use addax_api::access::Reservations;
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
 
@@ -33,6 +34,7 @@ struct Store {
     away: bool,
     history: Vec<(String, Config)>,
     told: BTreeMap<String, History>,
+    reservations: BTreeMap<String, Reservations>,
 }
 
 /// See the module.
@@ -152,6 +154,32 @@ impl Arbiter for MemoryArbiter {
             }
             let record = store.records.get(volume).map(|(_, config)| config.clone());
             Ok(History { record, ..store.told.get(volume).cloned().unwrap_or_default() })
+        })
+    }
+
+    fn reservations<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Reservations, RecordError>> {
+        Box::pin(async move {
+            self.read(volume).await?;
+            Ok(self.lock().reservations.get(volume).cloned().unwrap_or_default())
+        })
+    }
+
+    fn put_reservations<'a>(
+        &'a self,
+        volume: &'a str,
+        instance: &'a str,
+        next: &'a Reservations,
+    ) -> BoxFuture<'a, Concluded> {
+        Box::pin(async move {
+            let mut store = self.lock();
+            match store.records.get(volume).filter(|_| !store.away) {
+                None => Concluded::Unknown,
+                Some((_, record)) if record.engine_instance.as_str() != instance => Concluded::Refused,
+                Some(_) => {
+                    store.reservations.insert(volume.to_owned(), next.clone());
+                    Concluded::Done
+                }
+            }
         })
     }
 

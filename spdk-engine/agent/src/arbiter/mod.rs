@@ -1,6 +1,6 @@
 //! The arbiter: where the configuration record of a volume is kept and swapped (rules 6, 7, 21 and 23).
 //!
-//! *What it is.* A trait with two calls, in the words of the mirror core. [`KubeArbiter`] is the Volume object's
+//! *What it is.* A trait, in the words of the mirror core. [`KubeArbiter`] is the Volume object's
 //! `status.config`; [`MemoryArbiter`] is for tests and can misbehave.
 //!
 //! *Invariants.* `Committed` is said only when the record is what was proposed by this very proposal or by an earlier
@@ -8,7 +8,8 @@
 //! can still be committed; everything else is `Unknown`. No call takes longer than [`SWAP_DEADLINE`].
 //!
 //! *Beside swaps* there is [`Arbiter::conclude`], by which a recovery puts a record where there is none, or one of a new lineage
-//! in the place of another, together with its account and the list of replicas that were set aside: all of it or nothing.
+//! in the place of another, together with its account and the list of replicas that were set aside: all of it or nothing. And a volume's
+//! reservations are kept beside its record, fenced by it.
 //!
 //! *When things fail.* An arbiter that is away is `Unavailable` or `Unknown`; the callers wait and ask again, and no
 //! acknowledgement goes out meanwhile.
@@ -25,6 +26,7 @@ pub use record::{
 
 use std::time::Duration;
 
+use addax_api::access::Reservations;
 use addax_api::recovery::{DiscardedReplica, RecoveryAccount};
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
@@ -53,6 +55,17 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
         expect: Option<&'a ConfigVersion>,
         conclusion: &'a Conclusion,
     ) -> BoxFuture<'a, Concluded>;
+
+    /// Reads a volume's reservations.
+    fn reservations<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Reservations, RecordError>>;
+
+    /// Replaces them if the record names that engine instance; `Refused` only when it does not.
+    fn put_reservations<'a>(
+        &'a self,
+        volume: &'a str,
+        instance: &'a str,
+        next: &'a Reservations,
+    ) -> BoxFuture<'a, Concluded>;
 }
 
 /// A volume's record, and what operators did to it.
@@ -77,7 +90,7 @@ pub struct Conclusion {
     pub generation: u32,
 }
 
-/// What became of a conclusion.
+/// What became of a conclusion, or of new reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Concluded {
     /// It stands.

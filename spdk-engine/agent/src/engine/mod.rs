@@ -109,6 +109,8 @@ pub struct EngineContext {
 struct Signals {
     /// The mirror may have a swap pending.
     swaps: Notify,
+    /// The namespace may have a change of its reservations pending.
+    reservations: Notify,
     /// The owner should look.
     changes: Notify,
     state: Mutex<SignalState>,
@@ -399,6 +401,7 @@ impl Engines {
     fn wake_all(&self) {
         for handle in self.lock().values() {
             handle.signals.swaps.notify_one();
+            handle.signals.reservations.notify_one();
             handle.signals.stale();
         }
     }
@@ -464,6 +467,7 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         allowed_hosts: request.allowed_hosts,
         terms: parse_terms(request.terms)?,
         frontend,
+        reservations: request.reservations,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
         leg_keys: Keys::generate(request.encrypted_legs)?,
         image: request.image,

@@ -325,6 +325,11 @@ pub enum Event {
         /// The mirror.
         name: String,
     },
+    /// Hosts want the reservations of its namespace changed.
+    Reservations {
+        /// The mirror.
+        name: String,
+    },
     /// A type that this agent does not know.
     #[serde(other)]
     Unknown,
@@ -339,6 +344,7 @@ impl Event {
             | Self::Leg { name, .. }
             | Self::Progress { name, .. }
             | Self::Scrub { name }
+            | Self::Reservations { name }
             | Self::Rot { name } => Some(name),
             Self::Unknown => None,
         }

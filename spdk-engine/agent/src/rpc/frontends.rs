@@ -1,7 +1,8 @@
-//! Methods for limits, and for the frontends beside NVMe/TCP, typed. All can be repeated; errors are [`RpcError`].
+//! Methods for limits and reservations, and for the frontends beside NVMe/TCP, typed. All can be repeated; errors are [`RpcError`].
 
 use std::time::Duration;
 
+use addax_api::access::Reservations;
 use addax_proto::engine_v1 as pb;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -29,6 +30,24 @@ impl Client {
             "w_mbytes_per_sec": limits.write_mib_per_second, "burst_ms": u64::from(limits.burst_seconds) * 1000,
         });
         self.call("addax_set_qos", json!({"name": device, "limits": limits}), CALL_DEADLINE).await.map(drop)
+    }
+
+    /// The change of the reservations of a subsystem's first namespace that waits to be kept.
+    pub(crate) async fn proposed_reservations(&self, nqn: &str) -> Result<Option<Reservations>, RpcError> {
+        #[derive(Deserialize)]
+        struct Answer {
+            proposed: Option<Reservations>,
+        }
+        match self.call_as("addax_nvmf_get_reservations", json!({"nqn": nqn, "nsid": 1}), CALL_DEADLINE).await {
+            Ok(Answer { proposed }) => Ok(proposed),
+            Err(error) => absent_is_fine(Err(error)).map(|()| None),
+        }
+    }
+
+    /// Says that it is kept.
+    pub(crate) async fn addax_nvmf_confirm_reservations(&self, nqn: &str, kept: &Reservations) -> Result<(), RpcError> {
+        let params = json!({"nqn": nqn, "nsid": 1, "kept": kept});
+        self.call("addax_nvmf_confirm_reservations", params, SETTLE_DEADLINE).await.map(drop)
     }
 
     /// Makes a device the only export of a socket, unless it is.

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::access::Reservations;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -389,9 +390,24 @@ impl Client {
         bdev: &str,
         uuid: uuid::Uuid,
     ) -> Result<(), RpcError> {
+        self.add_namespace(nqn, nsid, bdev, uuid, None).await
+    }
+
+    /// The same, with reservations that the caller keeps; only `addax-engine` knows these.
+    pub(crate) async fn add_namespace(
+        &self,
+        nqn: &str,
+        nsid: u32,
+        bdev: &str,
+        uuid: uuid::Uuid,
+        kept: Option<Reservations>,
+    ) -> Result<(), RpcError> {
         let nguid = uuid.simple().to_string().to_ascii_uppercase();
-        let params = json!({"nqn": nqn, "namespace": {"nsid": nsid, "bdev_name": bdev,
+        let mut params = json!({"nqn": nqn, "namespace": {"nsid": nsid, "bdev_name": bdev,
             "uuid": uuid.to_string(), "nguid": nguid}});
+        if let Some(kept) = kept {
+            params["namespace"]["addax_reservations"] = json!(kept);
+        }
         self.call("nvmf_subsystem_add_ns", params, CALL_DEADLINE).await.map(drop)
     }
 

@@ -59,6 +59,9 @@ pub struct EngineWish {
     /// How they reach it.
     #[serde(default)]
     pub frontend: Frontend,
+    /// Whether it offers them reservations.
+    #[serde(default)]
+    pub reservations: bool,
     /// What the volume has chosen.
     #[serde(default)]
     pub options: MirrorOptions,

@@ -24,7 +24,7 @@ use super::address::Address;
 use super::ana::AnaStates;
 use super::controller::Controller;
 use super::poll_group::{self, NamespaceUse};
-use super::reservation::Keeper;
+use super::reservation::{Keeper, Keeping};
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
 use crate::bdev::{Bdev, BdevError, BdevInfo};
 use crate::keyring::HostKeys;
@@ -117,8 +117,7 @@ pub struct NamespaceParams {
     pub eui64: Option<[u8; 8]>,
     pub uuid: Option<Uuid>,
     pub ana_group: Option<u32>,
-    /// Where reservations persist.
-    pub ptpl_file: Option<std::path::PathBuf>,
+    pub reservations: Keeping,
 }
 
 /// Why a change of a subsystem was refused.
@@ -379,7 +378,7 @@ impl Subsystem {
         let desc = registry.open(&params.bdev_name, Access::Exclusive(CLAIM), listener)?;
         let uuid = params.uuid.unwrap_or(desc.entry().bdev.info().uuid);
         let namespace = Namespace {
-            keeper: Keeper::open(&*desc.entry().bdev, params.ptpl_file)?,
+            keeper: Keeper::open(&*desc.entry().bdev, params.reservations)?,
             nsid,
             nguid: params.nguid.unwrap_or(*uuid.as_bytes()),
             eui64: params.eui64.unwrap_or_default(),

@@ -7,9 +7,11 @@
 
 mod local;
 mod nvmf;
+pub(super) mod reservations;
 
 use std::net::SocketAddr;
 
+use super::EngineContext;
 use super::build::mirror_name;
 use crate::error::AgentError;
 use crate::state::EngineWish;
@@ -20,13 +22,13 @@ pub(super) async fn export(
     plane: &Plane,
     wish: &EngineWish,
     epoch: u64,
-    address: SocketAddr,
+    context: &EngineContext,
 ) -> Result<String, AgentError> {
     if wish.frontend.is_local() {
         return admit(plane, wish).await;
     }
     limit(plane, wish).await?;
-    nvmf::export(plane, wish, epoch, address).await.map(|()| String::new())
+    nvmf::export(plane, wish, epoch, context).await.map(|()| String::new())
 }
 
 /// Gives a frontend that is there its hosts and their terms. Answers as [`export`].
@@ -54,6 +56,9 @@ pub(super) fn problems(plane: &Plane, wish: &EngineWish) -> Vec<String> {
     let limits = &wish.terms.limits;
     if !plane.is_own() && [limits.read_iops, limits.write_iops, limits.burst_seconds] != [0; 3] {
         problems.push(format!("the data plane ({}) keeps no readIops, writeIops and burstSeconds", plane.version));
+    }
+    if !plane.is_own() && wish.reservations {
+        problems.push(format!("the data plane ({}) forgets reservations when the engine moves", plane.version));
     }
     problems
 }

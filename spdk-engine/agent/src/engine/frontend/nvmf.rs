@@ -13,6 +13,7 @@ use std::ops::RangeInclusive;
 
 use addax_api::nqn::volume_nqn;
 
+use crate::engine::EngineContext;
 use crate::engine::build::mirror_name;
 use crate::error::AgentError;
 use crate::keys::Keys;
@@ -39,7 +40,7 @@ pub(super) async fn export(
     plane: &Plane,
     wish: &EngineWish,
     epoch: u64,
-    address: SocketAddr,
+    context: &EngineContext,
 ) -> Result<(), AgentError> {
     let (client, nqn) = (&plane.client, volume_nqn(&wish.volume));
     if client.find_subsystem(&nqn).await?.is_none() {
@@ -51,10 +52,15 @@ pub(super) async fn export(
     let found =
         found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} is not there after its creation")))?;
     if found.namespaces.is_empty() {
-        client.nvmf_subsystem_add_ns(&nqn, 1, &mirror_name(&wish.volume), wish.uuid).await?;
+        let kept = match wish.reservations && plane.is_own() {
+            true => Some(context.arbiter.reservations(&wish.volume).await),
+            false => None,
+        };
+        let kept = kept.transpose().map_err(|error| AgentError::Unavailable(format!("its reservations: {error}")))?;
+        client.add_namespace(&nqn, 1, &mirror_name(&wish.volume), wish.uuid, kept).await?;
     }
     set_hosts(plane, &found, wish.admitted_hosts()).await?;
-    let listener = Listener::tcp(address);
+    let listener = Listener::tcp(context.data_address);
     if found.listens(&listener) {
         // What a closing that failed has left.
         client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, PathUse::Optimized).await?;

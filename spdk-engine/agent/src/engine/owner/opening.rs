@@ -235,6 +235,11 @@ impl Owner {
             signals: self.signals.clone(),
             stop: stop_swaps.clone(),
         };
+        if self.wish.reservations && opened.plane.is_own() {
+            let (client, arbiter) = (server.client.clone(), server.arbiter.clone());
+            let keep = frontend::reservations::keep(client, arbiter, opened.identity.clone(), self.signals.clone());
+            tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
+        }
         tokio::spawn(server.run());
         self.pause = PAUSE_MIN;
         self.mend_pause = MEND;
@@ -264,7 +269,7 @@ impl Owner {
         if open.closing {
             return;
         }
-        let result = frontend::export(&open.plane, &self.wish, open.identity.epoch, self.context.data_address).await;
+        let result = frontend::export(&open.plane, &self.wish, open.identity.epoch, &self.context).await;
         open.unexported = result.map(|path| open.path = path).err().map(|error| error.to_string());
         if let Some(reason) = &open.unexported {
             tracing::warn!(volume = %self.wish.volume, %reason, "cannot export the volume yet");

@@ -36,16 +36,8 @@ pub fn load(path: &Path, device: Uuid) -> io::Result<Reservations> {
     if stored.bdev_uuid.parse() != Ok(device) {
         return Err(io::Error::other(format!("bdev_uuid {}: the device is {device}", stored.bdev_uuid)));
     }
-    let holder =
-        stored.registrants.iter().map(|one| one.host_uuid).find(|host| stored.holder_uuid.parse() == Ok(*host));
-    let held = ReservationType::from_raw(stored.rtype).ok().zip(holder);
-    if held.is_none() && stored.rtype != 0 {
-        let Stored { rtype, holder_uuid, .. } = stored;
-        return Err(io::Error::other(format!(
-            "rtype {rtype} of holder_uuid {holder_uuid:?}: 1 to 6 of a registrant is allowed"
-        )));
-    }
-    Ok(Reservations { generation: 0, persists: true, registrants: stored.registrants, held })
+    let restored = Reservations::restore(stored.registrants, stored.rtype, stored.holder_uuid.parse().ok());
+    Ok(Reservations { persists: true, ..restored.map_err(io::Error::other)? })
 }
 
 pub fn store(path: &Path, device: Uuid, state: &Reservations) -> io::Result<()> {

@@ -4,13 +4,15 @@
 //! notifications → the answer. Data cores check I/O against their own copy.
 //!
 //! *Invariants.* One change at a time for each namespace. It is durable, if it persists, and known to every core before it is answered;
-//! Preempt and Abort also waits for all that the preempted hosts had begun. A device that other processes may serve has no
-//! reservations: those would not know of them.
+//! Preempt and Abort also waits for all that the preempted hosts had begun. A device that other processes may serve has
+//! reservations only if they are kept [`outside`]: those would not know of them otherwise.
 //!
 //! *When things fail.* A change that cannot be stored in time is answered with an error and not made; after a restart it may count.
+//! One that is kept outside stays proposed, and holds from when it is confirmed, without notifications; no other comes before it.
 
 mod file;
 mod inbox;
+pub mod outside;
 mod rules;
 
 use std::cell::{Cell, RefCell};
@@ -31,6 +33,7 @@ use super::poll_group::{self, IoQueue};
 use super::queues::{self, QueueRef};
 use super::subsystem::Subsystem;
 use crate::bdev::{Bdev, BdevError};
+use crate::events::EventRing;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::wait::Waiters;
 use crate::reactor::{CONTROL, Core, worker};
@@ -121,38 +124,57 @@ fn report(state: &Reservations, subsystem: &Subsystem) -> Vec<u8> {
     header.encode().into_iter().chain(entries).collect()
 }
 
+/// Where the reservations of a namespace are kept beside this process.
+#[derive(Debug, Clone, Default)]
+pub enum Keeping {
+    #[default]
+    Nowhere,
+    /// Those that are to persist.
+    File(PathBuf),
+    /// All, by whoever hears these events; with what it has kept so far.
+    Outside(Rc<EventRing>, Reservations),
+}
+
 /// Owner of the reservations of one namespace, on the control core.
 #[derive(Debug)]
 pub struct Keeper {
-    pub file: Option<PathBuf>,
+    pub keeping: Keeping,
     device: Uuid,
+    name: String,
     state: RefCell<Arc<Reservations>>,
+    /// What waits to be kept outside, and how many such changes have been.
+    proposed: RefCell<Option<Reservations>>,
+    confirmed: Cell<u64>,
     busy: Cell<bool>,
     idle: Waiters,
 }
 
 impl Keeper {
-    /// With what `file` has kept; none for a device that cannot have reservations.
-    pub fn open(bdev: &dyn Bdev, file: Option<PathBuf>) -> Result<Option<Rc<Self>>, BdevError> {
+    /// With what was kept; none for a device that cannot have reservations.
+    pub fn open(bdev: &dyn Bdev, keeping: Keeping) -> Result<Option<Rc<Self>>, BdevError> {
         let device = bdev.info().uuid;
-        let state = match (&file, bdev.has_other_paths()) {
-            (None, true) => return Ok(None),
-            (None, false) => Reservations::default(),
-            (Some(path), true) => {
+        let state = match (&keeping, bdev.has_other_paths()) {
+            (Keeping::Nowhere, true) => return Ok(None),
+            (Keeping::Nowhere, false) => Reservations::default(),
+            (Keeping::File(path), true) => {
                 return Err(BdevError::Invalid {
                     field: "ptpl_file",
                     value: path.display().to_string(),
                     allowed: "none for a mirror",
                 });
             }
-            (Some(path), false) => {
+            (Keeping::File(path), false) => {
                 file::load(path, device).map_err(|error| BdevError::io(path.display().to_string(), &error))?
             }
+            (Keeping::Outside(_, kept), _) => kept.clone(),
         };
         Ok(Some(Rc::new(Self {
-            file,
+            keeping,
             device,
+            name: bdev.info().name.clone(),
             state: Arc::new(state).into(),
+            proposed: RefCell::default(),
+            confirmed: Cell::new(0),
             busy: Cell::new(false),
             idle: Waiters::default(),
         })))
@@ -169,7 +191,7 @@ impl Keeper {
 
     /// RESCAP.
     pub fn capabilities(&self) -> u8 {
-        rescap::ALL_TYPES | if self.file.is_some() { rescap::PERSIST } else { 0 }
+        rescap::ALL_TYPES | if matches!(self.keeping, Keeping::Nowhere) { 0 } else { rescap::PERSIST }
     }
 
     async fn change(
@@ -181,27 +203,75 @@ impl Keeper {
     ) -> Result<Notices, Status> {
         core.timeout(WAIT_NS, self.idle.until(|| !self.busy.get())).await.ok_or(Status::COMMAND_INTERRUPTED)?;
         let (next, notices) = decide(&self.state())?;
-        if next.persists || self.state().persists {
-            let (path, device, next) = (self.file.clone().ok_or(Status::INVALID_FIELD)?, self.device, next.clone());
-            self.busy.set(true);
-            let stored = core.timeout(WAIT_NS, worker::FILES.run(move || file::store(&path, device, &next))).await;
-            self.busy.set(false);
-            self.idle.wake();
-            if let Err(error) = stored.flatten().unwrap_or(Err(std::io::ErrorKind::TimedOut.into())) {
-                tracing::error!(file = ?self.file, %error, "cannot store reservations");
-                return Err(Status::INTERNAL_ERROR);
+        match &self.keeping {
+            Keeping::Outside(events, _) if next != *self.state() => self.propose(core, events, next).await?,
+            Keeping::Outside(..) => {}
+            keeping => {
+                if next.persists || self.state().persists {
+                    let Keeping::File(path) = keeping else { return Err(Status::INVALID_FIELD) };
+                    self.store(core, path.clone(), next.clone()).await?;
+                }
+                self.state.replace(Arc::new(next));
             }
         }
+        self.tell_cores(core, subsystem, nsid).await.map(|()| notices)
+    }
+
+    async fn store(&self, core: &Core, path: PathBuf, next: Reservations) -> Result<(), Status> {
+        let device = self.device;
+        self.busy.set(true);
+        let stored = core.timeout(WAIT_NS, worker::FILES.run(move || file::store(&path, device, &next))).await;
+        self.busy.set(false);
+        self.idle.wake();
+        stored.flatten().unwrap_or(Err(std::io::ErrorKind::TimedOut.into())).map_err(|error| {
+            tracing::error!(file = ?self.keeping, %error, "cannot store reservations");
+            Status::INTERNAL_ERROR
+        })
+    }
+
+    /// Waits until the change is confirmed.
+    async fn propose(&self, core: &Core, events: &EventRing, next: Reservations) -> Result<(), Status> {
+        let before = self.confirmed.get();
+        self.busy.set(true);
+        self.proposed.replace(Some(next));
+        events.push("reservations", &self.name, serde_json::json!({}));
+        core.timeout(WAIT_NS, self.idle.until(|| self.confirmed.get() > before))
+            .await
+            .ok_or(Status::COMMAND_INTERRUPTED)
+    }
+
+    /// The change that waits to be kept outside.
+    pub fn proposed(&self) -> Option<Reservations> {
+        self.proposed.borrow().clone()
+    }
+
+    /// `kept` is durable outside: it holds from now on, if it is what was proposed.
+    pub async fn confirm(
+        self: &Rc<Self>,
+        core: &Core,
+        subsystem: &Subsystem,
+        nsid: u32,
+        kept: &Reservations,
+    ) -> Result<(), Status> {
+        let Some(next) = self.proposed.borrow_mut().take_if(|next| next == kept) else { return Ok(()) };
+        self.state.replace(Arc::new(next));
+        self.confirmed.set(self.confirmed.get() + 1);
+        self.busy.set(false);
+        self.idle.wake();
+        // Its command may have been given up.
+        self.tell_cores(core, subsystem, nsid).await
+    }
+
+    async fn tell_cores(self: &Rc<Self>, core: &Core, subsystem: &Subsystem, nsid: u32) -> Result<(), Status> {
         // The number may be another namespace's by now.
         subsystem.keeper(nsid).filter(|now| Rc::ptr_eq(now, self)).ok_or(Status::INVALID_NAMESPACE)?;
-        self.state.replace(Arc::new(next));
         let tell = |to| {
             let (id, state) = (subsystem.id, self.in_force());
             core.call(to, move |core| poll_group::set_reservations(core, id, nsid, state))
         };
         core.timeout(WAIT_NS, join_all(core.data_cores().into_iter().map(tell)))
             .await
-            .ok_or(Status::COMMAND_INTERRUPTED)?;
-        Ok(notices)
+            .map(drop)
+            .ok_or(Status::COMMAND_INTERRUPTED)
     }
 }

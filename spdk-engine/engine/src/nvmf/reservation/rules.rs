@@ -37,6 +37,22 @@ pub struct Reservations {
 pub type Notices = Vec<(Uuid, u8)>;
 
 impl Reservations {
+    /// What was kept, if it is a state that can be; `kind` is 0 while nobody holds the namespace.
+    pub fn restore(registrants: Vec<Registrant>, kind: u8, holder: Option<Uuid>) -> Result<Self, String> {
+        let state = Self { registrants, ..Self::default() };
+        let hosts: std::collections::BTreeSet<Uuid> = state.registrants.iter().map(|one| one.host_uuid).collect();
+        if hosts.len() != state.registrants.len() || hosts.len() > REGISTRANTS_MAX {
+            return Err(format!(
+                "{} registrants: up to {REGISTRANTS_MAX} different hosts are allowed",
+                state.registrants.len()
+            ));
+        }
+        match ReservationType::from_raw(kind).ok().zip(holder.filter(|holder| hosts.contains(holder))) {
+            None if kind != 0 => Err(format!("type {kind} of holder {holder:?}: 1 to 6 of a registrant is allowed")),
+            held => Ok(Self { held, ..state }),
+        }
+    }
+
     pub fn key_of(&self, host: Uuid) -> Option<u64> {
         self.registrants.iter().find(|one| one.host_uuid == host).map(|one| one.rkey)
     }

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::subsystems::hex_upper;
 use crate::nvmf::limits::ConnectionLimits;
+use crate::nvmf::reservation::Keeping;
 use crate::nvmf::subsystem::{Namespace, Subsystem};
 use crate::nvmf::target::{Target, target};
 use crate::rpc::Methods;
@@ -97,7 +98,7 @@ fn namespace_params(nqn: &str, namespace: &Namespace, ana: bool) -> Value {
         inner["eui64"] = json!(hex_upper(&namespace.eui64));
     }
     inner["uuid"] = json!(namespace.uuid.to_string());
-    if let Some(file) = namespace.keeper.as_ref().and_then(|keeper| keeper.file.as_ref()) {
+    if let Some(Keeping::File(file)) = namespace.keeper.as_ref().map(|keeper| &keeper.keeping) {
         inner["ptpl_file"] = json!(file.display().to_string());
     }
     if ana {

@@ -5,6 +5,8 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{named_subsystem, named_target, refused};
+use crate::nvmf::reservation::outside::Told;
+use crate::nvmf::reservation::{Keeping, Reservations};
 use crate::nvmf::subsystem::NamespaceParams;
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
 use crate::rpc::{Methods, RpcError, When};
@@ -26,6 +28,7 @@ struct Params {
     eui64: Option<String>,
     uuid: Option<Uuid>,
     ptpl_file: Option<String>,
+    addax_reservations: Option<Told>,
     anagrpid: Option<u32>,
     #[serde(default)]
     no_auto_visible: bool,
@@ -35,10 +38,18 @@ struct Params {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Remove {
+struct Named {
     nqn: String,
     tgt_name: Option<String>,
     nsid: u32,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Confirm {
+    nqn: String,
+    nsid: u32,
+    kept: Told,
 }
 
 #[derive(Deserialize)]
@@ -66,13 +77,20 @@ pub fn register(methods: &mut Methods) {
             eui64: identifier(namespace.eui64.as_deref(), "eui64")?,
             uuid: namespace.uuid,
             ana_group: namespace.anagrpid,
-            ptpl_file: namespace.ptpl_file.map(Into::into),
+            reservations: match (namespace.ptpl_file, namespace.addax_reservations) {
+                (None, None) => Keeping::Nowhere,
+                (Some(file), None) => Keeping::File(file.into()),
+                (None, Some(told)) => Keeping::Outside(app.events().clone(), reservations(told)?),
+                (Some(_), Some(_)) => {
+                    return Err(RpcError::invalid_params("ptpl_file: not allowed with addax_reservations"));
+                }
+            },
         };
         let nsid = subsystem.add_namespace(app.core(), target.registry(), params).await.map_err(|e| refused(&e))?;
         Ok(json!(nsid))
     });
     methods.add("nvmf_subsystem_remove_ns", When::Runtime, |app, params| async move {
-        let Remove { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
+        let Named { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         subsystem.remove_namespace(app.core(), nsid).await.map_err(|e| refused(&e))?;
@@ -85,6 +103,23 @@ pub fn register(methods: &mut Methods) {
         subsystem.set_ana_group(app.core(), nsid, anagrpid).await.map_err(|e| refused(&e))?;
         Ok(json!(true))
     });
+    methods.add("addax_nvmf_get_reservations", When::Runtime, |app, params| async move {
+        let Named { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
+        let target = named_target(&app, tgt_name.as_deref())?;
+        let keeper = named_subsystem(&target, &nqn)?.keeper(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+        Ok(json!({"in_force": Told::from(&*keeper.state()), "proposed": keeper.proposed().as_ref().map(Told::from)}))
+    });
+    methods.add("addax_nvmf_confirm_reservations", When::Runtime, |app, params| async move {
+        let Confirm { nqn, nsid, kept } = decode(params, invalid_parameters)?;
+        let subsystem = named_subsystem(&*named_target(&app, None)?, &nqn)?;
+        let keeper = subsystem.keeper(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+        let confirmed = keeper.confirm(app.core(), &subsystem, nsid, &reservations(kept)?).await;
+        confirmed.map(|()| json!(true)).map_err(|_| RpcError::errno(libc::ETIMEDOUT))
+    });
+}
+
+fn reservations(told: Told) -> Result<Reservations, RpcError> {
+    told.try_into().map_err(|why| RpcError::invalid_params(format!("reservations: {why}")))
 }
 
 /// An identifier of `N` bytes given as hexadecimal digits.

@@ -110,6 +110,47 @@ fn what_persists_fences_after_a_restart_and_a_spoilt_file_is_refused() {
     }
 }
 
+#[test]
+fn what_is_kept_outside_holds_once_it_is_confirmed_and_in_the_next_process() {
+    let start = |kept: &serde_json::Value| {
+        let engine = Engine::start();
+        engine.add_malloc("M0");
+        let params = json!({ "nqn": SUBSYSTEM, "namespace": { "bdev_name": "M0", "addax_reservations": kept } });
+        engine.call("nvmf_subsystem_add_ns", params).map(|_| engine)
+    };
+    let engine = start(&json!({})).unwrap();
+    let connect = |engine: &Engine| {
+        engine.ok("nvmf_subsystem_allow_any_host", json!({ "nqn": SUBSYSTEM, "allow_any_host": true }));
+        let controllers = ["a", "b", "c"].map(|host| Controller::connect_as(host, engine.addr, false, 0));
+        (controllers.each_ref().map(|controller| controller.io_queue(1)), controllers)
+    };
+    let (mut queues, controllers) = connect(&engine);
+    let mut holder = controllers[0].io_queue(2);
+    let mut kept = json!({});
+    for (after, (opcode, cdw10, keys)) in
+        [(REGISTER, 0, [0, u64::MAX]), (ACQUIRE, EXCLUSIVE, [u64::MAX, 0])].into_iter().enumerate()
+    {
+        holder.send(sqe(opcode, cdw10), keys.map(u64::to_le_bytes).as_flattened());
+        let told = engine.ok("addax_wait_events", json!({ "after": after, "timeout_ms": 30_000 }));
+        assert_eq!((&told["events"][0]["type"], &told["events"][0]["name"]), (&json!("reservations"), &json!("M0")));
+        let confirm =
+            |kept| engine.ok("addax_nvmf_confirm_reservations", json!({ "nqn": SUBSYSTEM, "nsid": 1, "kept": kept }));
+        // A late word about another change confirms nothing.
+        confirm(kept);
+        assert_eq!(access(&mut queues), ["rw"; 3]);
+        kept = engine.ok("addax_nvmf_get_reservations", json!({ "nqn": SUBSYSTEM, "nsid": 1 }))["proposed"].take();
+        confirm(kept.clone());
+        assert_eq!(holder.wait().unwrap().0.status(), Status::SUCCESS);
+    }
+    assert_eq!(access(&mut queues), ["rw", "", ""]);
+    let next = start(&kept).unwrap();
+    let (mut queues, _controllers) = connect(&next);
+    assert_eq!(access(&mut queues), ["rw", "", ""]);
+    assert_eq!(next.ok("addax_nvmf_get_reservations", json!({ "nqn": SUBSYSTEM, "nsid": 1 }))["in_force"], kept);
+    kept["registrants"] = json!([]);
+    assert!(start(&kept).is_err(), "a holder that is not registered");
+}
+
 proptest! {
     #[test]
     fn holders_are_registered_and_nobody_loses_anything_untold(
