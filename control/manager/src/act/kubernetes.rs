@@ -46,31 +46,27 @@ impl Actor {
             Write::DeletePod { node, uid, pod, volumes } => {
                 let only = Preconditions { uid: Some(uid.clone()), resource_version: None };
                 let params = DeleteParams::default().grace_period(0).preconditions(only);
-                self.remove(
-                    call("delete a pod of", node),
-                    &Foreign::of::<Pod>(&self.client, Some(&pod.namespace)),
-                    &pod.name,
-                    &params,
-                )
-                .await?;
-                // Kubernetes would wait six minutes for the kubelet to unmount them. It names them so.
-                for volume in volumes {
-                    let digest: String = Sha256::digest(format!("{volume}{CSI_DRIVER}{node}"))
-                        .iter()
-                        .map(|byte| format!("{byte:02x}"))
-                        .collect();
-                    let attachments = Foreign::of::<VolumeAttachment>(&self.client, None);
-                    self.remove(
-                        call("delete an attachment of", node),
-                        &attachments,
-                        &format!("csi-{digest}"),
-                        &DeleteParams::default(),
-                    )
-                    .await?;
-                }
+                let pods = Foreign::of::<Pod>(&self.client, Some(&pod.namespace));
+                // Before, since no plan asks again once the pod is gone; and after, since Kubernetes attaches for a pod that is there.
+                self.detach(node, volumes).await?;
+                self.remove(call("delete a pod of", node), &pods, &pod.name, &params).await?;
+                self.detach(node, volumes).await?;
             }
         }
         tracing::info!(?write, "done");
+        Ok(())
+    }
+
+    /// Deletes Kubernetes' attachments of volumes to a node: it would wait six minutes for the kubelet to unmount them.
+    async fn detach(&self, node: &str, volumes: &[String]) -> Result<(), ActError> {
+        let call = Call { doing: "delete an attachment of", kind: Kind::Node, name: node };
+        let attachments = Foreign::of::<VolumeAttachment>(&self.client, None);
+        for volume in volumes {
+            // As Kubernetes names them.
+            let digest = Sha256::digest(format!("{volume}{CSI_DRIVER}{node}"));
+            let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+            self.remove(call, &attachments, &format!("csi-{digest}"), &DeleteParams::default()).await?;
+        }
         Ok(())
     }
 

@@ -98,7 +98,7 @@ pub enum Write {
         /// Whether it is to be there.
         holds: bool,
     },
-    /// Delete a pod without waiting for its kubelet, and then Kubernetes' attachments of its volumes.
+    /// Delete a pod without waiting for its kubelet, and Kubernetes' attachments of its volumes.
     DeletePod {
         /// The node.
         node: String,
