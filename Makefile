@@ -5,12 +5,17 @@ FLEET_SEEDS ?= 0..200
 SECONDS ?= 60
 DELTA_MIB ?= 10240
 CASES ?= 1000
+AT_ONCE ?= 3
 TARGET = $${CARGO_TARGET_DIR:-$(CURDIR)/target}
 # Tests are chosen by their names, out of the whole workspace: each other choice of packages has other features, and would build
 # all dependencies once more.
 TEST = $(CARGO) test --workspace
 tests_of = $(sort $(basename $(notdir $(wildcard $(1:=/tests/*.rs)) $(patsubst %/main.rs,%,$(wildcard $(1:=/tests/*/main.rs))))))
-E2E = $(addprefix --test ,$(call tests_of,tests))
+# The longest first, so that none of them is left to run alone at the end.
+LONG = controllers crash_table guest_nvme snapshot_deaths manager_faults
+E2E = $(LONG) $(filter-out $(LONG),$(call tests_of,tests))
+# Those that download what they need on first use.
+FETCHING = $(shell grep -rlE 'python::|guest::|RealApi' tests/tests | cut -d/ -f3 | cut -d. -f1)
 SIMULATIONS = planted seeds holds product store
 OTHERS = $(filter-out $(SIMULATIONS) runs instructions,$(call tests_of,control/* spdk-engine/* csi hugepages perf proto))
 
@@ -37,7 +42,7 @@ test: setup programs ## everything the project can show about itself on one mach
 	$(TEST) --lib
 	ADDAX_ENGINE=$(TARGET)/debug/addax-engine $(TEST) --bins $(addprefix --test ,$(OTHERS))
 	$(TEST) --doc
-	$(TEST) --no-run $(E2E)
+	$(TEST) --no-run $(addprefix --test ,$(E2E) $(SIMULATIONS) instructions)
 	nice -n 19 $(MAKE) simulations >$(TARGET)/simulations.log 2>&1 & $(MAKE) e2e; real=$$?; \
 		wait $$!; simulated=$$?; cat $(TARGET)/simulations.log; exit $$((real | simulated))
 
@@ -47,8 +52,12 @@ simulations: ## the bounded share of the simulators and models, and the counts o
 	$(CARGO) test --release -p engine-fleet
 	$(TEST) $(addprefix --test ,$(SIMULATIONS))
 
-e2e: setup programs ## the tests on real processes alone (make e2e E2E="--test clone")
-	$(TEST) --no-fail-fast $(E2E) -- --test-threads=1
+e2e: setup programs ## the tests on real processes alone, AT_ONCE=3 programs at a time (make e2e E2E="clone expand")
+	$(TEST) --no-run $(addprefix --test ,$(E2E))
+	$(MAKE) --no-print-directory --keep-going --jobs $(AT_ONCE) --output-sync=target $(addprefix e2e-,$(E2E))
+
+e2e-%:
+	$(if $(filter $*,$(FETCHING)),,tests/apart.sh) $(TEST) --test $* -- --test-threads=1
 
 properties: ## the plans in a model of a cluster, over CASES=1000 random histories for each property
 	PROPTEST_CASES=$(CASES) $(TEST) --lib world::
