@@ -131,6 +131,8 @@ pub(crate) struct FakeState {
     pub(crate) bdevs: BTreeMap<String, Value>,
     pub(crate) subsystems: BTreeMap<String, FakeSubsystem>,
     pub(crate) controllers: BTreeMap<String, Value>,
+    /// The change of reservations that waits; null for none.
+    pub(crate) proposed_reservations: Value,
     /// Paths of keys, by their names.
     pub(crate) keyring: BTreeMap<String, String>,
     pub(crate) mirrors: BTreeMap<String, FakeMirror>,
@@ -570,7 +572,14 @@ impl FakeState {
                 yes
             }
             _ if self.starting => Err((-1, "Method may only be called after framework is initialized".to_owned())),
-            "bdev_examine" | "addax_set_qos" | "bdev_set_qos_limit" => yes,
+            "bdev_examine" | "addax_nvmf_set_psk" | "addax_set_qos" | "bdev_set_qos_limit" => yes,
+            "addax_ublk_attach_disk" => Ok(json!({"ublk_device": "/dev/ublkb0"})),
+            "addax_ublk_detach_disk" => yes,
+            "addax_nvmf_get_reservations" => Ok(json!({"proposed": self.proposed_reservations})),
+            "addax_nvmf_confirm_reservations" => {
+                assert_eq!(self.proposed_reservations.take(), params["kept"]);
+                yes
+            }
             "keyring_file_add_key" => {
                 self.keyring.insert(name, params["path"].as_str().unwrap().to_owned());
                 yes

@@ -117,6 +117,8 @@ impl Keys {
             let parsed = key.as_ref().map(|key| nvme_auth::Secret::parse(key.text().as_bytes())).transpose();
             parsed.map_err(|error| invalid(field, error.to_string()))?;
         }
+        let parsed = keys.psk.as_ref().map(|key| nvme_auth::psk::Psk::parse(key.text().as_bytes())).transpose();
+        parsed.map_err(|error| invalid("psk", error.to_string()))?;
         if keys.dhchap.is_none() && keys.dhchap_ctrlr.is_some() {
             return Err(invalid("dhchapCtrlrKey", "it is allowed only with a dhchapKey".to_owned()));
         }
@@ -183,7 +185,16 @@ impl Plane {
     pub async fn set_keys(&self, nqn: &str, host: &str, keys: &Keys) -> Result<(), AgentError> {
         self.check_can_demand(keys)?;
         let params = json!({"nqn": nqn, "host": host});
-        self.call_with("nvmf_subsystem_set_keys", params, keys, CALL_DEADLINE).await.map(drop)
+        let mut calls = vec![("nvmf_subsystem_set_keys", Keys { psk: None, ..keys.clone() })];
+        if self.is_own() {
+            // What is demanded anew comes before what is not any more: between the two the host's name alone must not do.
+            let at = usize::from(keys.psk.is_none());
+            calls.insert(at, ("addax_nvmf_set_psk", Keys { psk: keys.psk.clone(), ..Keys::default() }));
+        }
+        for (method, keys) in calls {
+            self.call_with(method, params.clone(), &keys, CALL_DEADLINE).await?;
+        }
+        Ok(())
     }
 
     /// Connects to a remote subsystem; the names of its devices.

@@ -263,6 +263,60 @@ fn a_detached_volume_is_not_trimmed(c: &mut Cluster) {
     c.status(V, json!({"trim": {"skipped": "the volume is not attached"}}));
 }
 
+/// What the engine of n1 was given.
+fn terms(c: &Cluster) -> pb::Terms {
+    c.fleet.change("n1", |machine| machine.engines.get("v").and_then(|engine| engine.terms.clone()).unwrap_or_default())
+}
+
+fn the_keys_of_a_host_follow_its_secret(c: &mut Cluster) {
+    const HOST: &str = "nqn.2014-08.org.example:keyed";
+    let given = |has_version: bool, key: &str| {
+        wait(
+            || terms(c).secrets,
+            |all| {
+                all.iter()
+                    .any(|one| one.version.is_empty() != has_version && one.keys.clone().unwrap_or_default().psk == key)
+            },
+        );
+    };
+    c.make(
+        "v",
+        "1",
+        json!({"allowedHosts": [HOST], "hostSecrets": {HOST: "keys", "nqn.2014-08.org.example:other": "unused"}}),
+    );
+    c.attach("v", "n1");
+    given(false, "");
+    c.create("secrets/keys", json!({"stringData": {"psk": "first"}}));
+    given(true, "first");
+    c.patch("secrets/keys", json!({"stringData": {"psk": "second"}}));
+    given(true, "second");
+    c.rest();
+    assert!(terms(c).secrets.len() == 1 && !c.get(E).to_string().contains("second"));
+    c.delete("secrets/keys");
+    given(false, "");
+    c.edit(V, json!({"hostSecrets": null}));
+    wait(|| terms(c).secrets, Vec::is_empty);
+}
+
+fn limits_change_while_it_serves(c: &mut Cluster) {
+    c.make("v", "1", json!({"qos": {"iops": 500}}));
+    c.attach("v", "n1");
+    assert_eq!(terms(c).limits.unwrap().iops, 500);
+    c.edit(V, json!({"qos": {"iops": null, "readMibPerSecond": 3}}));
+    wait(|| terms(c).limits.unwrap(), |limits| (limits.iops, limits.read_mib_per_second) == (0, 3));
+    c.rest();
+}
+
+fn a_frontend_of_the_node_has_the_node_as_its_host(c: &mut Cluster) {
+    c.make("v", "1", json!({"frontend": "ublk", "allowedHosts": ["nqn.2014-08.org.example:h"]}));
+    c.attach("v", "n1");
+    c.status(E, json!({"allowedHosts": [addax_api::nqn::LOCAL_HOST]}));
+    c.fleet.change("n1", |machine| machine.engines.get_mut("v").unwrap().path = "/dev/ublkb3".to_owned());
+    c.status(V, json!({"endpoint": {"path": "/dev/ublkb3", "nqn": null}}));
+    c.fleet.change("n1", |machine| machine.engines.get_mut("v").unwrap().access_problem = "no way".to_owned());
+    c.says(V, "Accessible", "NotAsWanted", "no way");
+}
+
 scenarios![
     a_new_volume_gets_three_copies_and_its_first_record,
     there_is_no_record_until_all_copies_run,
@@ -281,6 +335,9 @@ scenarios![
     a_ticket_for_an_unknown_node_says_so,
     hosts_of_the_volume_and_of_its_tickets_are_let_in_and_shut_out,
     without_a_frontend_no_host_is_let_in,
+    the_keys_of_a_host_follow_its_secret,
+    limits_change_while_it_serves,
+    a_frontend_of_the_node_has_the_node_as_its_host,
     checksums_and_write_through_reach_the_engine,
     a_deleted_volume_takes_its_data_with_it,
     an_attached_volume_is_deleted_only_when_it_is_detached,

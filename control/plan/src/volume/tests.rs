@@ -217,6 +217,22 @@ fn attaching_makes_an_engine_with_the_recorded_replicas_and_the_granted_hosts() 
 }
 
 #[test]
+fn a_host_comes_with_the_secret_of_the_volume_or_else_with_that_of_its_ticket() {
+    let tickets = attachment("v").ticket_for("cli", TicketType::Api, "n1", &["nqn.a", "nqn.b"]);
+    let mut seen = attached().with(engine("v").on("n1").replicas(&["a"])).with(tickets);
+    let mut tickets = seen.attachments.get("v").unwrap().clone();
+    tickets.spec.tickets.get_mut("cli").unwrap().parameters.host_secret = "ticket".to_owned();
+    let mut volume = seen.volumes.get("v").unwrap().clone();
+    volume.spec.host_secrets =
+        [("nqn.a", "own"), ("nqn.stranger", "own")].map(|(host, name)| (host.to_owned(), name.to_owned())).into();
+    seen.attachments.put(tickets.into());
+    seen.volumes.put(volume.into());
+    let (_, after) = step(seen, 0);
+    let secrets = &after.engine_of("v").unwrap().spec.terms.host_secrets;
+    assert_eq!(serde_json::json!(secrets), serde_json::json!({"nqn.a": "own", "nqn.b": "ticket"}));
+}
+
+#[test]
 fn hosts_follow_the_tickets_until_the_last_one_goes() {
     let hosts = |tickets| {
         let (_, after) = step(attached().with(engine("v").on("n1").replicas(&["a"]).host("nqn.old")).with(tickets), 0);

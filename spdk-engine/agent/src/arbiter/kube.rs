@@ -390,6 +390,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn reservations_are_written_by_the_engine_of_the_record_alone() {
+        let world = world().await;
+        let record = world.arbiter.read("v").await.unwrap();
+        let kept = Reservations { generation: u32::MAX, ..Reservations::default() };
+        assert_eq!(world.arbiter.put_reservations("v", "of-before", &kept).await, Concluded::Refused);
+        assert_eq!(world.arbiter.reservations("v").await.unwrap(), Reservations::default());
+        world.faults.lock().unwrap().extend([Outcome::Conflict]);
+        assert_eq!(world.arbiter.put_reservations("v", record.engine_instance.as_str(), &kept).await, Concluded::Done);
+        assert_eq!(world.arbiter.reservations("v").await.unwrap(), kept);
+        assert_eq!(world.arbiter.read("v").await.unwrap(), record);
+        world.api.shutdown().await;
+    }
+
+    #[tokio::test]
     async fn another_writer_of_the_object_is_no_refusal() {
         let world = world().await;
         world.faults.lock().unwrap().extend([Outcome::Conflict, Outcome::Conflict]);

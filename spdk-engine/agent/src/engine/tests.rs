@@ -13,6 +13,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use mirror_core::meta::RegionBits;
 use serde_json::json;
 
+mod access;
 mod expansion;
 mod recovery;
 

@@ -102,3 +102,19 @@ async fn set_hosts(plane: &Plane, subsystem: &Subsystem, mut wanted: BTreeMap<&s
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn engines_in_a_row_number_their_controllers_apart() {
+        let all: Vec<_> = (7..7 + ENGINES_APART).map(controller_numbers).collect();
+        for (index, one) in all.iter().enumerate() {
+            assert!(*one.start() >= 1 && *one.end() <= 0xFFEF, "{one:?}");
+            assert!(all[..index].iter().all(|other| other.end() < one.start() || one.end() < other.start()), "{one:?}");
+        }
+        assert_eq!(controller_numbers(0), controller_numbers(ENGINES_APART));
+        assert_eq!(controller_numbers(u64::MAX).count(), usize::from(CONTROLLERS_MAX));
+    }
+}

@@ -1,0 +1,60 @@
+//! Frontends of the node, and reservations.
+
+use addax_api::nqn::LOCAL_HOST;
+use serde_json::json;
+
+use super::*;
+
+#[tokio::test]
+async fn a_ublk_device_outlives_its_data_plane_and_not_its_attachment() {
+    let mut cluster = cluster(1).await;
+    let (frontend, allowed_hosts) = (pb::Frontend::Ublk.into(), vec![LOCAL_HOST.to_owned()]);
+    let engines = cluster.nodes[0].services.engines.clone();
+    engines.start(pb::StartEngineRequest { frontend, allowed_hosts, ..cluster.request() }).await.unwrap();
+    let node = &mut cluster.nodes[0];
+    let called = |node: &Node| node.plane.state.lock().unwrap().called("ublk");
+    assert_eq!(node.running().await.path, "/dev/ublkb0");
+    node.kill_plane();
+    node.wait_engine("down", |engine| engine.state() != pb::State::Running).await;
+    assert!(engines.stop("v").await.is_err(), "the device would be left to whoever attaches the volume next");
+    node.restart_plane().await;
+    engines
+        .start(pb::StartEngineRequest { frontend, allowed_hosts: vec![LOCAL_HOST.to_owned()], ..cluster.request() })
+        .await
+        .unwrap();
+    let node = &cluster.nodes[0];
+    node.running().await;
+    assert_eq!(engines.set_hosts(allow(Vec::new())).await.unwrap().path, "");
+    assert_eq!(called(node).last().unwrap(), "addax_ublk_detach_disk");
+}
+
+#[tokio::test]
+async fn reservations_hold_only_once_they_are_kept_and_an_engine_of_before_keeps_none() {
+    let cluster = cluster(1).await;
+    let node = &cluster.nodes[0];
+    node.services.engines.start(pb::StartEngineRequest { reservations: true, ..cluster.request() }).await.unwrap();
+    let instance = node.running().await.engine_instance;
+    cluster.arbiter.set_away(true);
+    {
+        let mut state = node.plane.state.lock().unwrap();
+        state.proposed_reservations = json!({"generation": 1, "persists": false, "type": 0});
+        state.calls.clear();
+        state.event(json!({"type": "reservations", "name": "v.v"}));
+    }
+    node.plane.changed.notify_waiters();
+    node.plane.wait_until("tried again", |state| state.called("get_reservations").len() > 1).await;
+    assert_eq!(node.plane.state.lock().unwrap().called("confirm"), [] as [&str; 0]);
+    cluster.arbiter.set_away(false);
+    node.plane.wait_until("confirmed", |state| state.proposed_reservations.is_null()).await;
+    assert_eq!(cluster.arbiter.reservations("v").await.unwrap().generation, 1);
+
+    node.services.engines.stop("v").await.unwrap();
+    node.services.engines.start(pb::StartEngineRequest { reservations: true, ..cluster.request() }).await.unwrap();
+    node.running().await;
+    let namespace = node.plane.state.lock().unwrap().subsystems["nqn.2026-11.io.addax:volume:v"].namespaces[0].clone();
+    assert_eq!(namespace["addax_reservations"]["generation"], 1);
+    assert_eq!(
+        cluster.arbiter.put_reservations("v", &instance, &Default::default()).await,
+        crate::arbiter::Concluded::Refused
+    );
+}
