@@ -7,6 +7,7 @@
 //! | [`raid`], [`mirror`] | SPDK's raid1; the replicated volume |
 //! | [`nvme`], [`nvmf`] | NVMe/TCP initiator and target |
 //! | [`nbd`] | NBD server |
+//! | [`ublk`], [`vhost`], [`frontend`] | disks for this machine and for virtual ones; what they share |
 //! | [`keyring`] | names for key files |
 //! | [`rpc`], [`events`] | JSON-RPC socket, methods, events for agents |
 //! | [`app`], [`start`] | what modules share; start and stop of the process |
@@ -19,6 +20,7 @@ pub mod app;
 pub mod bdev;
 pub mod cpus;
 pub mod events;
+pub mod frontend;
 pub mod keyring;
 pub mod mirror;
 pub mod nbd;
@@ -30,3 +32,5 @@ pub mod rpc;
 pub mod start;
 #[cfg(test)]
 pub mod testing;
+pub mod ublk;
+pub mod vhost;

@@ -17,7 +17,7 @@ use addax_engine::rpc::framework::{InitGate, LOG_LEVELS, Logging};
 use addax_engine::rpc::server::Server;
 use addax_engine::rpc::{self, Methods};
 use addax_engine::start::{StartConfig, run};
-use addax_engine::{bdev, keyring, mirror, nbd, nvme, nvmf, raid};
+use addax_engine::{bdev, frontend, keyring, mirror, nbd, nvme, nvmf, raid, ublk, vhost};
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
 use blob_tool::BlobTool;
 use clap::{Parser, Subcommand};
@@ -40,6 +40,9 @@ struct Args {
     /// Path of the RPC socket.
     #[arg(short = 'r', long = "rpc-socket", default_value = "/var/tmp/spdk.sock")]
     rpc_socket: PathBuf,
+    /// Folder for the sockets of vhost controllers whose names are no absolute paths.
+    #[arg(short = 'S', long, default_value = ".")]
+    socket_folder: PathBuf,
     /// JSON configuration to replay at the start.
     #[arg(short = 'c', long = "config", visible_alias = "json")]
     config: Option<PathBuf>,
@@ -148,6 +151,8 @@ fn all_methods() -> Rc<Methods> {
     bdev::qos::register(&mut methods);
     nvmf::register(&mut methods);
     nbd::register(&mut methods);
+    ublk::register(&mut methods);
+    vhost::register(&mut methods);
     let methods = Rc::new(methods);
     let _ = cell.set(Rc::clone(&methods));
     methods
@@ -242,6 +247,7 @@ struct OnSignal(RefCell<Option<App>>);
 fn stop_by_signal(core: &addax_engine::reactor::Core) {
     let Some(app) = core.local(OnSignal::default).0.borrow_mut().take() else { return core.stop() };
     core.spawn(async move {
+        frontend::pause_all(&app).await;
         bdev::lvol::stop_all(&app).await;
         app.core().stop();
     });
@@ -249,6 +255,7 @@ fn stop_by_signal(core: &addax_engine::reactor::Core) {
 
 async fn bring_up(app: &App, args: &Args, config: Option<Config>, process: &Process) -> Result<(), String> {
     let methods = all_methods();
+    app.module(vhost::SocketFolder::default).0.replace(args.socket_folder.clone());
     bdev::examine::start(app, methods.examiners.clone());
     let server = Server::start(app.clone(), Rc::clone(&methods), &args.rpc_socket)
         .map_err(|e| format!("RPC socket {}: {e}", args.rpc_socket.display()))?;

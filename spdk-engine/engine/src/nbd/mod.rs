@@ -26,6 +26,7 @@ use crate::app::App;
 use crate::bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
+pub(crate) use server::listen_at_path;
 use server::{Export, Server};
 
 const NAME_BYTES_MAX: usize = 256;

@@ -105,7 +105,7 @@ impl Drop for Server {
 }
 
 /// Takes the place of a socket that a dead process has left, and of nothing else.
-fn listen_at_path(path: &str) -> io::Result<UnixListener> {
+pub fn listen_at_path(path: &str) -> io::Result<UnixListener> {
     let is_socket = std::fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket());
     if is_socket && UnixStream::connect(path).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
         std::fs::remove_file(path)?;

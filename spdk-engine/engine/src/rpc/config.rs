@@ -23,6 +23,8 @@ const SUBSYSTEMS: &[(&str, &[&str])] = &[
     ("bdev", &["accel", "keyring", "sock", "iobuf"]),
     ("nvmf", &["bdev", "keyring", "sock", "iobuf"]),
     ("nbd", &["bdev"]),
+    ("ublk", &["bdev"]),
+    ("vhost_blk", &["bdev"]),
 ];
 
 /// Adds this module's methods; `methods` is filled in after all modules have registered.

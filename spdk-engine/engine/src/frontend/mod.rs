@@ -1,0 +1,235 @@
+//! What the ublk and vhost-user frontends share: a disk that outlives its device.
+//!
+//! *What it is.* Their hosts have no other path to try, so what an NVMe host does by reconnecting is done here. A [`Tether`] on the
+//! control core claims the device; its [`Port`] on one data core carries out requests, and holds them while there is no device.
+//!
+//! *States.* Serving → (the device is removed) → paused → ([`Tether::resume`]) → serving, until [`Tether::close`]. A device that comes
+//! again is not taken up unasked: only who opens it knows whether it still has all that its hosts were told (rule 1).
+//!
+//! *Invariants.* Every device of a tether has the same UUID and block size. One is let go only when all its I/O has completed.
+
+mod port;
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use futures::future::{FutureExt, join_all};
+use uuid::Uuid;
+
+use crate::app::App;
+use crate::bdev::registry::{Access, BdevEvent, Desc, UNREGISTER_DEADLINE_NS};
+use crate::bdev::{BdevError, BdevInfo};
+use crate::cpus::parse_cpus;
+use crate::reactor::{Core, CoreId};
+use crate::rpc::RpcError;
+pub use port::{Client, Port, PortId, Request};
+
+/// Bytes of the unit in which both kinds of hosts count, whatever the block size is.
+pub const SECTOR_BYTES: u64 = 512;
+/// Sectors that one discard or write of zeroes may have.
+pub const CLEAR_SECTORS_MAX: u32 = 1 << 21;
+
+/// What a host is told of a disk, and which never changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Shape {
+    pub uuid: Uuid,
+    pub block_size: u32,
+    pub physical_block_size: u32,
+    pub read_only: bool,
+    pub discards: bool,
+}
+
+impl Shape {
+    fn of(info: &BdevInfo, read_only: bool) -> Self {
+        let read_only = read_only || !info.io_types.write;
+        Self {
+            uuid: info.uuid,
+            block_size: info.block_size,
+            physical_block_size: info.physical_block_size.max(info.block_size),
+            read_only,
+            discards: info.io_types.unmap && !read_only,
+        }
+    }
+}
+
+/// A frontend's hold on its device; see the module.
+pub struct Tether {
+    pub shape: Shape,
+    /// Where its port is.
+    pub core: CoreId,
+    pub port: PortId,
+    app: App,
+    access: Access,
+    desc: RefCell<Option<Desc>>,
+    sectors: Cell<u64>,
+    on_resize: RefCell<Option<Box<dyn Fn()>>>,
+}
+
+#[derive(Default)]
+struct Tethers {
+    made: Cell<u64>,
+    all: RefCell<Vec<Weak<Tether>>>,
+}
+
+impl Tether {
+    /// Claims a device for `module`. It is served by its home if that is among `cores`, else by the next of them.
+    pub async fn new(
+        app: &App,
+        module: &'static str,
+        bdev_name: &str,
+        read_only: bool,
+        cores: &[CoreId],
+    ) -> Result<Rc<Self>, RpcError> {
+        let bdev = Arc::clone(&app.registry().find(bdev_name).ok_or_else(|| missing(bdev_name))?.bdev);
+        let tethers = app.module(Tethers::default);
+        let number = tethers.made.replace(tethers.made.get() + 1);
+        let core = bdev.home().filter(|home| cores.contains(home)).unwrap_or(cores[number as usize % cores.len()]);
+        let (shape, port) = (Shape::of(&bdev.info(), read_only), PortId(number));
+        let tether = Rc::new(Self {
+            shape,
+            core,
+            port,
+            app: app.clone(),
+            access: if read_only { Access::ReadOnly } else { Access::WriteOne(module) },
+            desc: RefCell::default(),
+            sectors: Cell::new(0),
+            on_resize: RefCell::default(),
+        });
+        app.core().post(core, move |core| port.create(core, shape));
+        tether.resume(bdev_name).await?;
+        tethers.all.borrow_mut().retain(|other| other.strong_count() > 0);
+        tethers.all.borrow_mut().push(Rc::downgrade(&tether));
+        Ok(tether)
+    }
+
+    /// The name of its device; none while it is paused.
+    pub fn bdev_name(&self) -> Option<String> {
+        self.desc.borrow().as_ref().map(|desc| desc.entry().bdev.info().name)
+    }
+
+    /// Whether it was asked not to claim the device for writing.
+    pub fn is_read_only(&self) -> bool {
+        self.access == Access::ReadOnly
+    }
+
+    /// The size of its last device.
+    pub fn sectors(&self) -> u64 {
+        self.sectors.get()
+    }
+
+    /// Calls `tell` whenever [`Self::sectors`] has changed.
+    pub fn on_resize(&self, tell: impl Fn() + 'static) {
+        *self.on_resize.borrow_mut() = Some(Box::new(tell));
+    }
+
+    /// Goes on with a device, unless it serves that one already.
+    pub async fn resume(self: &Rc<Self>, bdev_name: &str) -> Result<(), RpcError> {
+        let entry = self.app.registry().find(bdev_name).ok_or_else(|| missing(bdev_name))?;
+        let (info, Shape { uuid, block_size, .. }) = (entry.bdev.info(), self.shape);
+        let has = self.sectors() * SECTOR_BYTES / u64::from(block_size);
+        if (info.uuid, info.block_size) != (uuid, block_size) || info.num_blocks < has {
+            let allowed = format!("UUID {uuid} with at least {has} blocks of {block_size} bytes is allowed");
+            let found = format!("UUID {} and {} blocks of {} bytes", info.uuid, info.num_blocks, info.block_size);
+            return Err(refusal(libc::EINVAL, format!("device {bdev_name:?} has {found}: {allowed}")));
+        }
+        if self.desc.borrow().is_some() {
+            return Ok(());
+        }
+        let this = Rc::downgrade(self);
+        let listener = move |event| match (this.upgrade(), event) {
+            (Some(this), BdevEvent::Removing) => this.app.core().spawn(this.pause()),
+            (Some(this), BdevEvent::Resized) => this.measure(),
+            (None, _) => {}
+        };
+        *self.desc.borrow_mut() = Some(self.app.registry().open(bdev_name, self.access, listener).map_err(told)?);
+        let port = self.port;
+        let open = move |core: &Core| entry.open(core).map(|chan| port.on(core).resume(core, chan));
+        if let Some(Err(error)) = self.app.core().call(self.core, open).await {
+            self.desc.take();
+            return Err(told(error));
+        }
+        self.measure();
+        Ok(())
+    }
+
+    fn measure(&self) {
+        let Some(blocks) = self.desc.borrow().as_ref().map(|desc| desc.entry().bdev.num_blocks()) else { return };
+        let sectors = blocks * u64::from(self.shape.block_size) / SECTOR_BYTES;
+        if self.sectors.replace(sectors) != sectors
+            && let Some(tell) = &*self.on_resize.borrow()
+        {
+            tell();
+        }
+    }
+
+    /// Begins no more I/O; the future lets the device go when all has completed.
+    fn pause(&self) -> impl Future<Output = ()> + use<> {
+        let (desc, port) = (self.desc.take(), self.port);
+        let drained = self.app.core().call_async(self.core, move |core| port.on(core).pause(core)).boxed_local();
+        async move {
+            drained.await;
+            drop(desc);
+        }
+    }
+
+    /// Lets the device go, after its clients have withdrawn. If its I/O does not end in time, the claim is kept until it has.
+    pub async fn close(&self) -> Result<(), RpcError> {
+        let (paused, (done, ended)) = (self.pause(), futures::channel::oneshot::channel());
+        self.app.core().spawn(async move {
+            paused.await;
+            let _ = done.send(());
+        });
+        let ended = self.app.core().timeout(UNREGISTER_DEADLINE_NS, ended).await;
+        ended.map(drop).ok_or_else(|| refusal(libc::ETIMEDOUT, "the I/O of the device has not ended"))
+    }
+}
+
+impl Drop for Tether {
+    fn drop(&mut self) {
+        let port = self.port;
+        self.app.core().post(self.core, move |core| port.remove(core));
+    }
+}
+
+/// For the orderly end of the process: hosts are to wait for the next one, not to see its disks being unloaded.
+pub async fn pause_all(app: &App) {
+    let all = app.module(Tethers::default).all.take();
+    let paused = all.iter().filter_map(Weak::upgrade).map(|tether| tether.pause());
+    app.core().timeout(UNREGISTER_DEADLINE_NS, join_all(paused)).await;
+}
+
+/// The data cores that a `cpumask` names; all without one.
+pub fn cores(app: &App, cpumask: Option<&str>) -> Result<Vec<CoreId>, RpcError> {
+    let (all, cpus) = (app.core().data_cores(), &app.options().cpus);
+    let Some(text) = cpumask else { return Ok(all) };
+    let wanted = parse_cpus(text).map_err(|error| refusal(libc::EINVAL, format!("cpumask {error}")))?;
+    let core_of = |cpu: &u32| all.get(cpus.iter().position(|ours| ours == cpu)?).copied();
+    let chosen: Option<Vec<_>> = wanted.0.iter().map(core_of).collect();
+    chosen.ok_or_else(|| refusal(libc::EINVAL, format!("cpumask {text:?}: the processors {cpus:?} are allowed")))
+}
+
+/// The processors of some data cores as a hexadecimal mask.
+pub fn cpumask(app: &App, cores: &[CoreId]) -> String {
+    let all = app.core().data_cores();
+    let cpus: Vec<_> = all.iter().zip(&app.options().cpus).filter(|(core, _)| cores.contains(core)).collect();
+    let digit = |place| cpus.iter().filter(|(_, cpu)| *cpu / 4 == place).map(|(_, cpu)| 1 << (*cpu % 4)).sum::<u32>();
+    let last = cpus.iter().map(|(_, cpu)| *cpu / 4).max().unwrap_or(0);
+    (0..=last).rev().fold("0x".to_owned(), |text, place| format!("{text}{:x}", digit(place)))
+}
+
+/// An errno with words of its own.
+pub fn refusal(errno: i32, text: impl Into<String>) -> RpcError {
+    RpcError::new((-errno).into(), text)
+}
+
+/// The refusal of a name that no device has.
+pub fn missing(bdev_name: &str) -> RpcError {
+    told(BdevError::NotFound(bdev_name.to_owned()))
+}
+
+fn told(error: BdevError) -> RpcError {
+    refusal(error.errno(), error.to_string())
+}

@@ -1,0 +1,382 @@
+//! The requests of one disk on its data core: cut into pieces, carried out, and held while the device is away.
+//!
+//! *Invariants.* Data of a write is read from the host once, into a buffer that the host cannot reach (rule 4); a piece that is tried
+//! again has the same bytes. Nothing begins while I/O of a former device, or of a client that has withdrawn, is under way: it could land
+//! on top of what follows (rule 17).
+//!
+//! *Bounds.* Requests by the queues of the clients; buffers by [`PIECES_MAX`] for reads and as many for changes, apart so that a limit of
+//! the one does not hold the other back.
+//!
+//! *When things fail.* What the device refuses for now (a path error, an interruption) and whatever fails during its removal is held, for
+//! as long as the client stays. Other errors are the request's.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, VecDeque};
+use std::rc::Rc;
+
+use addax_hugepages::{Buf, BufSlice};
+use nvme_wire::Status;
+use slab::Slab;
+
+use super::{SECTOR_BYTES, Shape};
+use crate::bdev::awaited::PIECE_BYTES;
+use crate::bdev::{Chan, Io, IoOp, IoSink, IoStatus};
+use crate::reactor::Core;
+use crate::reactor::driver::{NANOS_PER_MS, Nanos};
+use crate::reactor::wait::Waiters;
+
+const PIECES_MAX: usize = 128;
+/// Bytes that are zeroed or discarded by one piece, as by the largest NVMe command.
+const CLEAR_BYTES: u64 = 32 << 20;
+/// The rest before what was refused for now is tried again.
+const RETRY_NS: Nanos = 100 * NANOS_PER_MS;
+/// Buffers of a class that are left in the pool for NVMe hosts, which wait when there is none.
+const POOL_RESERVE: u32 = 128;
+
+/// What a host asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Request {
+    /// The `fua` of a write is not looked at.
+    pub op: IoOp,
+    pub sector: u64,
+    pub bytes: u64,
+    /// A change has to be durable before it is answered.
+    pub durable: bool,
+}
+
+/// The queues of a host. `at` counts bytes from the start of a request's data.
+pub trait Client {
+    /// Copies data of a write from the host; false if it is not there.
+    fn capture(&self, tag: u32, at: u64, into: &mut [u8]) -> bool;
+    /// Copies data of a read to the host; false if it has no place.
+    fn deliver(&self, tag: u32, at: u64, data: &BufSlice) -> bool;
+    /// A request has ended; possibly from within [`Port::submit`].
+    fn done(self: Rc<Self>, core: &Core, tag: u32, status: IoStatus);
+}
+
+/// Names a port on its core.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct PortId(pub(super) u64);
+
+#[derive(Default)]
+struct Ports(RefCell<HashMap<PortId, Rc<Port>>>);
+
+impl PortId {
+    pub(super) fn create(self, core: &Core, shape: Shape) {
+        let (chan, state, draining, retry_is_due, drained) = Default::default();
+        let port = Port { shape, chan, state, draining, retry_is_due, drained };
+        core.local(Ports::default).0.borrow_mut().insert(self, Rc::new(port));
+    }
+
+    pub(super) fn remove(self, core: &Core) {
+        core.local(Ports::default).0.borrow_mut().remove(&self);
+    }
+
+    /// The port.
+    ///
+    /// # Panics
+    /// Unless called on its core, by a message that was sent while its tether lived.
+    pub fn on(self, core: &Core) -> Rc<Port> {
+        Rc::clone(&core.local(Ports::default).0.borrow()[&self])
+    }
+}
+
+/// A request that has not ended.
+struct Job {
+    /// None once it has withdrawn.
+    client: Option<Rc<dyn Client>>,
+    tag: u32,
+    op: IoOp,
+    flush_after: bool,
+    start: u64,
+    end: u64,
+    /// The first block that is in no piece yet; none when it has left its line.
+    next: Option<u64>,
+    pieces: u32,
+    status: IoStatus,
+}
+
+impl Job {
+    fn line(&self) -> usize {
+        usize::from(!matches!(self.op, IoOp::Read | IoOp::Flush))
+    }
+}
+
+struct Piece {
+    job: usize,
+    lba: u64,
+    blocks: u64,
+    data: Option<BufSlice>,
+}
+
+#[derive(Default)]
+struct Line {
+    /// Only the first may have pieces.
+    jobs: VecDeque<usize>,
+    pieces: usize,
+}
+
+#[derive(Default)]
+struct State {
+    jobs: Slab<Job>,
+    pieces: Slab<Piece>,
+    lines: [Line; 2],
+    /// Pieces to be tried again: after a rest, and now.
+    held: Vec<usize>,
+    due: VecDeque<usize>,
+    /// Pieces that a device has; and whether that is a former one.
+    issued: usize,
+    is_stale: bool,
+}
+
+impl State {
+    /// The next piece that may begin.
+    fn next(&mut self, block_size: u32) -> Option<usize> {
+        if let Some(key) = self.due.pop_front() {
+            return Some(key);
+        }
+        let line = self.lines.iter_mut().find(|line| line.pieces < PIECES_MAX && !line.jobs.is_empty())?;
+        let key = *line.jobs.front()?;
+        let job = &mut self.jobs[key];
+        let most = if matches!(job.op, IoOp::Read | IoOp::Write { .. }) { PIECE_BYTES } else { CLEAR_BYTES };
+        let lba = job.next?;
+        let blocks = (job.end - lba).min(most / u64::from(block_size));
+        job.next = Some(lba + blocks).filter(|next| *next < job.end);
+        if job.next.is_none() {
+            line.jobs.pop_front();
+        }
+        job.pieces += 1;
+        line.pieces += 1;
+        Some(self.pieces.insert(Piece { job: key, lba, blocks, data: None }))
+    }
+
+    fn add(&mut self, job: Job) {
+        let line = job.line();
+        self.lines[line].jobs.push_back(self.jobs.insert(job));
+    }
+
+    /// Ends a piece; gives its job if that has ended with it.
+    fn end(&mut self, key: usize, status: IoStatus) -> Option<Job> {
+        let key = self.pieces.remove(key).job;
+        let job = &mut self.jobs[key];
+        let line = &mut self.lines[job.line()];
+        line.pieces -= 1;
+        job.pieces -= 1;
+        if !status.is_success() {
+            job.status = status;
+            if job.next.take().is_some() {
+                line.jobs.pop_front();
+            }
+        }
+        let job = (job.pieces == 0 && job.next.is_none()).then(|| self.jobs.remove(key))?;
+        if job.flush_after && job.status.is_success() && job.client.is_some() {
+            self.add(Job { op: IoOp::Flush, flush_after: false, start: 0, end: 0, next: Some(0), ..job });
+            return None;
+        }
+        Some(job)
+    }
+}
+
+/// See the module.
+pub struct Port {
+    shape: Shape,
+    chan: RefCell<Option<Rc<Chan>>>,
+    state: RefCell<State>,
+    /// Nothing begins until all that was issued has completed.
+    draining: Cell<bool>,
+    retry_is_due: Cell<bool>,
+    drained: Waiters,
+}
+
+impl Port {
+    /// What its hosts are told.
+    pub fn shape(&self) -> Shape {
+        self.shape
+    }
+
+    /// Requests that have not ended.
+    pub fn requests(&self) -> usize {
+        self.state.borrow().jobs.len()
+    }
+
+    /// Takes a request; `client` is told of its end unless it withdraws.
+    pub fn submit(self: &Rc<Self>, core: &Core, client: Rc<dyn Client>, tag: u32, request: Request) {
+        let (start, end) = match blocks(&self.shape, &request) {
+            Ok((start, end)) if start < end || request.op == IoOp::Flush => (start, end),
+            other => return client.done(core, tag, other.err().unwrap_or(Status::SUCCESS)),
+        };
+        let (op, flush_after) = match request.op {
+            IoOp::Write { .. } => (IoOp::Write { fua: request.durable }, false),
+            op => (op, request.durable && matches!(op, IoOp::Unmap | IoOp::WriteZeroes)),
+        };
+        let (client, next, status) = (Some(client), Some(start), Status::SUCCESS);
+        self.state.borrow_mut().add(Job { client, tag, op, flush_after, start, end, next, pieces: 0, status });
+        self.pump(core);
+    }
+
+    /// Forgets the requests of a client, which is never called again for them. What has begun may still take effect.
+    pub fn withdraw(self: &Rc<Self>, core: &Core, client: &Rc<dyn Client>) {
+        let mut guard = self.state.borrow_mut();
+        let state = &mut *guard;
+        for (_, job) in &mut state.jobs {
+            if job.client.take_if(|own| Rc::ptr_eq(own, client)).is_some() {
+                job.next = None;
+            }
+        }
+        for line in &mut state.lines {
+            line.jobs.retain(|key| state.jobs[*key].client.is_some());
+        }
+        state.jobs.retain(|_, job| job.client.is_some() || job.pieces > 0);
+        for key in std::mem::take(&mut state.held).into_iter().chain(std::mem::take(&mut state.due)) {
+            if state.jobs[state.pieces[key].job].client.is_some() {
+                state.due.push_back(key);
+            } else {
+                state.end(key, Status::SUCCESS);
+            }
+        }
+        if state.jobs.iter().any(|(_, job)| job.client.is_none()) {
+            self.draining.set(true);
+        }
+        drop(guard);
+        self.pump(core);
+    }
+
+    /// Begins nothing from now on; the future closes the channel when its I/O has completed.
+    pub(super) fn pause(self: Rc<Self>, core: &Core) -> impl Future<Output = ()> + use<> {
+        let (chan, core) = (self.chan.take(), core.clone());
+        if self.state.borrow().issued > 0 {
+            self.state.borrow_mut().is_stale = true;
+            self.draining.set(true);
+        }
+        chan.iter().for_each(|chan| chan.release_all(&core));
+        async move {
+            self.drained.until(|| !self.draining.get()).await;
+            chan.iter().for_each(|chan| chan.close(&core));
+        }
+    }
+
+    pub(super) fn resume(self: &Rc<Self>, core: &Core, chan: Chan) {
+        *self.chan.borrow_mut() = Some(Rc::new(chan));
+        self.retry(core);
+    }
+
+    fn retry(self: &Rc<Self>, core: &Core) {
+        {
+            let state = &mut *self.state.borrow_mut();
+            state.due.extend(state.held.drain(..));
+        }
+        self.pump(core);
+    }
+
+    fn pump(self: &Rc<Self>, core: &Core) {
+        let Some(chan) = self.chan.borrow().clone().filter(|_| !self.draining.get()) else { return };
+        loop {
+            let Some(key) = self.state.borrow_mut().next(self.shape.block_size) else { return };
+            match self.prepare(core, key, chan.num_blocks()) {
+                Ok(io) => chan.submit(core, io),
+                Err(status) => self.end(core, key, status),
+            }
+        }
+    }
+
+    fn prepare(self: &Rc<Self>, core: &Core, key: usize, num_blocks: u64) -> Result<Io, IoStatus> {
+        let state = &mut *self.state.borrow_mut();
+        let piece = &mut state.pieces[key];
+        let job = &state.jobs[piece.job];
+        if job.end > num_blocks {
+            return Err(Status::LBA_OUT_OF_RANGE);
+        }
+        let block = u64::from(self.shape.block_size);
+        let buffer = || {
+            let bytes = (piece.blocks * block) as usize;
+            let pooled = (core.pool().free(bytes) > POOL_RESERVE).then(|| core.pool().take(bytes)).flatten();
+            pooled.unwrap_or_else(|| Buf::alloc_unpooled(bytes)).into_slice()
+        };
+        match job.op {
+            // A new one for each attempt: what a device has given up may still be received into the old.
+            IoOp::Read => piece.data = Some(buffer()),
+            IoOp::Write { .. } if piece.data.is_none() => {
+                let (mut data, at) = (buffer(), (piece.lba - job.start) * block);
+                let both = job.client.as_ref().zip(data.get_mut());
+                if !both.is_some_and(|(client, into)| client.capture(job.tag, at, into)) {
+                    return Err(Status::DATA_TRANSFER_ERROR);
+                }
+                piece.data = Some(data);
+            }
+            _ => {}
+        }
+        state.issued += 1;
+        let blocks = if job.op == IoOp::Flush { num_blocks } else { piece.blocks };
+        Ok(Io::new(job.op, piece.lba, blocks, piece.data.iter().cloned().collect(), Rc::clone(self) as _, key as u64))
+    }
+
+    fn end(&self, core: &Core, key: usize, status: IoStatus) {
+        let ended = self.state.borrow_mut().end(key, status);
+        if let Some(Job { client: Some(client), tag, status, .. }) = ended {
+            client.done(core, tag, status);
+        }
+    }
+
+    /// How a piece ends that its device has answered; none if it is held.
+    fn judge(&self, key: usize, status: IoStatus) -> Option<IoStatus> {
+        let state = &mut *self.state.borrow_mut();
+        state.issued -= 1;
+        let piece = &state.pieces[key];
+        let job = &state.jobs[piece.job];
+        let Some(client) = &job.client else { return Some(status) };
+        if !status.is_success() {
+            if state.is_stale || status.is(Status::INTERNAL_PATH_ERROR) || status.is(Status::COMMAND_INTERRUPTED) {
+                state.held.push(key);
+                return None;
+            }
+        } else if let (IoOp::Read, Some(data)) = (job.op, &piece.data)
+            && !client.deliver(job.tag, (piece.lba - job.start) * u64::from(self.shape.block_size), data)
+        {
+            return Some(Status::DATA_TRANSFER_ERROR);
+        }
+        Some(status)
+    }
+}
+
+impl IoSink for Port {
+    fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
+        match self.judge(tag as usize, status) {
+            Some(status) => self.end(core, tag as usize, status),
+            None if self.retry_is_due.replace(true) => {}
+            None => {
+                let this = Rc::clone(&self);
+                let retry = move |core: &Core| {
+                    this.retry_is_due.set(false);
+                    this.retry(core);
+                };
+                core.after(RETRY_NS, Rc::new(retry));
+            }
+        }
+        if self.draining.get() && self.state.borrow().issued == 0 {
+            self.state.borrow_mut().is_stale = false;
+            self.draining.set(false);
+            self.drained.wake();
+        }
+        self.pump(core);
+    }
+
+    fn lend(&self, tag: u64, data: &BufSlice) -> bool {
+        self.state.borrow_mut().pieces[tag as usize].data = Some(data.clone());
+        true
+    }
+}
+
+/// The first block of a request and the one after its last, if a disk of that shape can do it.
+fn blocks(shape: &Shape, request: &Request) -> Result<(u64, u64), IoStatus> {
+    match request.op {
+        IoOp::Flush => return Ok((0, 0)),
+        IoOp::Read => {}
+        _ if shape.read_only => return Err(Status::NAMESPACE_WRITE_PROTECTED),
+        IoOp::Unmap if !shape.discards => return Err(Status::INVALID_OPCODE),
+        _ => {}
+    }
+    let start = request.sector.checked_mul(SECTOR_BYTES).ok_or(Status::LBA_OUT_OF_RANGE)?;
+    let end = start.checked_add(request.bytes).ok_or(Status::LBA_OUT_OF_RANGE)?;
+    let block = u64::from(shape.block_size);
+    if (start | end).is_multiple_of(block) { Ok((start / block, end / block)) } else { Err(Status::INVALID_FIELD) }
+}

@@ -1,0 +1,348 @@
+//! ublk: a device as `/dev/ublkbN` of the engine's own machine. Here are the disks and their methods.
+//!
+//! *Flow.* `kernel` makes or recovers the device on the control core → `server` serves its queues on the core of the disk's port.
+//!
+//! *Invariants.* The kernel's device outlives the process and holds its requests for the next; a disk outlives its device
+//! ([`crate::frontend`]). Each bears the mark of its UUID ([`abi::mark`]): there is at most one for a UUID, and one with another mark is
+//! never served or removed. Calls for one UUID take turns.
+//!
+//! *When things fail.* A start that fails leaves nothing. A recovery that fails leaves the device waiting.
+
+mod abi;
+mod kernel;
+mod server;
+mod sys;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::app::App;
+use crate::frontend::{self, SECTOR_BYTES, Tether, refusal};
+use crate::reactor::CoreId;
+use crate::reactor::wait::Waiters;
+use crate::rpc::params::{decode, decode_failed};
+use crate::rpc::{Methods, RpcError, RpcResult, When};
+use abi::{Info, Params};
+use kernel::Kernel;
+
+const QUEUES_MAX: u16 = 32;
+const DEPTH_MAX: u16 = 1024;
+const DEPTH: u16 = 128;
+
+#[derive(Default)]
+struct Ublk {
+    target: RefCell<Option<Rc<Target>>>,
+    disks: RefCell<BTreeMap<Uuid, Rc<Disk>>>,
+    busy: RefCell<BTreeSet<Uuid>>,
+    freed: Waiters,
+}
+
+struct Target {
+    kernel: Kernel,
+    cores: Vec<CoreId>,
+}
+
+struct Disk {
+    target: Rc<Target>,
+    tether: Rc<Tether>,
+    info: Info,
+    /// The size that the kernel shows.
+    sectors: Cell<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CreateTarget {
+    cpumask: Option<String>,
+    /// Chooses between two ways of copying in SPDK; here there is one.
+    #[serde(default, rename = "disable_user_copy")]
+    _disable_user_copy: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Start {
+    bdev_name: String,
+    ublk_id: Option<u32>,
+    num_queues: Option<u16>,
+    queue_depth: Option<u16>,
+    #[serde(default)]
+    read_only: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Numbered {
+    ublk_id: Option<u32>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Detach {
+    uuid: Uuid,
+}
+
+/// What a call may do.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    /// Make a device, or recover the one that an earlier process has made by the same call.
+    New,
+    Recovered,
+    Served,
+}
+
+/// Adds this module's methods.
+pub fn register(m: &mut Methods) {
+    m.add("ublk_create_target", When::Runtime, |app, p| async move {
+        let CreateTarget { cpumask, .. } = decode(p, decode_failed)?;
+        if target(&app).is_ok() {
+            return Err(RpcError::internal("Device or resource busy"));
+        }
+        let made = make_target(&app, cpumask.as_deref()).await;
+        made.map(|_| json!(true)).map_err(|error| RpcError::internal(error.message))
+    });
+    m.add("ublk_destroy_target", When::Runtime, |app, _| async move {
+        target(&app).map_err(|_| RpcError::internal("No such file or directory"))?;
+        for disk in disks(&app) {
+            detach(&app, disk.tether.shape.uuid).await?;
+        }
+        app.module(Ublk::default).target.take();
+        Ok(json!(true))
+    });
+    for (name, wanted) in [("ublk_start_disk", Wanted::New), ("ublk_recover_disk", Wanted::Recovered)] {
+        m.add(name, When::Runtime, move |app, p| async move {
+            let start: Start = decode(p, decode_failed)?;
+            start.ublk_id.ok_or_else(decode_failed)?;
+            Ok(json!(attach(&app, target(&app)?, &start, wanted).await?.info.id))
+        });
+    }
+    m.add("ublk_stop_disk", When::Runtime, |app, p| async move {
+        let id = decode::<Numbered>(p, decode_failed)?.ublk_id.ok_or_else(decode_failed)?;
+        detach(&app, numbered(&app, id)?.tether.shape.uuid).await
+    });
+    m.add("ublk_get_disks", When::Runtime, |app, p| async move {
+        // As in SPDK, 0 asks for all.
+        let id = decode::<Numbered>(p, decode_failed)?.ublk_id.filter(|id| *id != 0);
+        let chosen = id.map_or_else(|| Ok(disks(&app)), |id| numbered(&app, id).map(|disk| vec![disk]))?;
+        Ok(chosen.iter().map(|disk| disk.describe()).collect())
+    });
+    m.add("addax_ublk_attach_disk", When::Runtime, |app, p| async move {
+        let start: Start = decode(p, decode_failed)?;
+        Ok(attach(&app, make_target(&app, None).await?, &start, Wanted::Served).await?.describe())
+    });
+    m.add("addax_ublk_detach_disk", When::Runtime, |app, p| async move {
+        detach(&app, decode::<Detach>(p, decode_failed)?.uuid).await
+    });
+    m.add_config("ublk", |app| {
+        let Ok(target) = target(app) else { return Vec::new() };
+        let create = ("ublk_create_target".to_owned(), json!({ "cpumask": frontend::cpumask(app, &target.cores) }));
+        std::iter::once(create).chain(disks(app).iter().filter_map(|disk| disk.saved())).collect()
+    });
+}
+
+fn target(app: &App) -> Result<Rc<Target>, RpcError> {
+    let target = app.module(Ublk::default).target.borrow().clone();
+    target.ok_or_else(|| refusal(libc::ENODEV, "there is no ublk target: ublk_create_target makes it"))
+}
+
+/// The target, which is made unless it is there.
+async fn make_target(app: &App, cpumask: Option<&str>) -> Result<Rc<Target>, RpcError> {
+    if let Ok(target) = target(app) {
+        return Ok(target);
+    }
+    let made = Target { cores: frontend::cores(app, cpumask)?, kernel: Kernel::open(app.core()).await? };
+    Ok(Rc::clone(app.module(Ublk::default).target.borrow_mut().get_or_insert(Rc::new(made))))
+}
+
+fn disks(app: &App) -> Vec<Rc<Disk>> {
+    let mut all: Vec<_> = app.module(Ublk::default).disks.borrow().values().cloned().collect();
+    all.sort_by_key(|disk| disk.info.id);
+    all
+}
+
+fn numbered(app: &App, id: u32) -> Result<Rc<Disk>, RpcError> {
+    disks(app).into_iter().find(|disk| disk.info.id == id).ok_or_else(|| RpcError::errno(libc::ENODEV))
+}
+
+/// Does `work` with the disk of a UUID, after all that was asked for it before; each such work has deadlines.
+async fn in_turn<T>(app: &App, uuid: Uuid, work: impl AsyncFnOnce(Option<Rc<Disk>>) -> T) -> T {
+    let ublk = app.module(Ublk::default);
+    ublk.freed.until(|| !ublk.busy.borrow().contains(&uuid)).await;
+    ublk.busy.borrow_mut().insert(uuid);
+    let disk = ublk.disks.borrow().get(&uuid).cloned();
+    let outcome = work(disk).await;
+    ublk.busy.borrow_mut().remove(&uuid);
+    ublk.freed.wake();
+    outcome
+}
+
+impl Start {
+    /// Queues and their depth.
+    fn queues(&self) -> Result<(u16, u16), RpcError> {
+        let within = |field, value, most| match value {
+            1.. if value <= most => Ok(value),
+            _ => Err(refusal(libc::EINVAL, format!("{field} {value}: 1 to {most} is allowed"))),
+        };
+        let queues = within("num_queues", self.num_queues.unwrap_or(1), QUEUES_MAX)?;
+        Ok((queues, within("queue_depth", self.queue_depth.unwrap_or(DEPTH), DEPTH_MAX)?))
+    }
+
+    /// Refuses unless the device that its UUID has, if any, is the one that it means.
+    fn check(&self, has: Option<u32>, wanted: Wanted) -> Result<(), RpcError> {
+        let name = &self.bdev_name;
+        match has {
+            Some(id) if self.ublk_id.is_some_and(|asked| asked != id) => {
+                Err(refusal(libc::EEXIST, format!("the UUID of {name:?} has ublk device {id}")))
+            }
+            None if wanted == Wanted::Recovered => {
+                Err(refusal(libc::ENODEV, format!("no ublk device was started with the UUID of {name:?}")))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+async fn attach(app: &App, target: Rc<Target>, start: &Start, wanted: Wanted) -> Result<Rc<Disk>, RpcError> {
+    let (name, queues) = (&start.bdev_name, start.queues()?);
+    let uuid = app.registry().find(name).ok_or_else(|| frontend::missing(name))?.bdev.info().uuid;
+    let attached = in_turn(app, uuid, async |disk| {
+        if let Some(disk) = disk {
+            start.check(Some(disk.info.id), wanted)?;
+            let Disk { tether, info, .. } = &*disk;
+            let is_other = start.read_only != tether.is_read_only();
+            if is_other || wanted == Wanted::New || (wanted == Wanted::Recovered && tether.bdev_name().is_some()) {
+                let text = format!("{name:?} is ublk device {} with read_only {}", info.id, tether.is_read_only());
+                return Err(refusal(if is_other { libc::EINVAL } else { libc::EBUSY }, text));
+            }
+            return tether.resume(name).await.map(|()| disk.clone());
+        }
+        let mut found = target.kernel.find(uuid).await?;
+        if let Some(never_started) = found.take_if(|info| info.state == abi::DEAD) {
+            target.kernel.remove_left(never_started.id).await?;
+        }
+        start.check(found.map(|info| info.id), wanted)?;
+        // By its UUID: the name may have passed to another meanwhile.
+        let tether = Tether::new(app, "ublk", &uuid.to_string(), start.read_only, &target.cores).await?;
+        let served = match found {
+            Some(info) => recover(app, &target.kernel, &tether, info).await,
+            None => {
+                add(app, &target.kernel, &tether, Info::new(start.ublk_id.unwrap_or(abi::ANY_ID), queues, uuid)).await
+            }
+        };
+        let (info, sectors) = match served {
+            Ok(served) => served,
+            Err(error) => return let_go(app, &tether).await.and(Err(error)),
+        };
+        let there = app.clone();
+        tether.on_resize(move || there.core().spawn(follow_size(there.clone(), uuid)));
+        let disk = Rc::new(Disk { target, tether, info, sectors: Cell::new(sectors) });
+        app.module(Ublk::default).disks.borrow_mut().insert(uuid, Rc::clone(&disk));
+        Ok(disk)
+    });
+    let disk = attached.await?;
+    follow_size(app.clone(), uuid).await;
+    Ok(disk)
+}
+
+/// Gives the device and its size in sectors.
+async fn add(app: &App, kernel: &Kernel, tether: &Tether, wanted: Info) -> Result<(Info, u64), RpcError> {
+    let params = Params::new(&tether.shape, tether.sectors());
+    let info = kernel.add(wanted, params).await?;
+    let started = async {
+        serve(app, tether, info).await?;
+        kernel.start(info.id).await
+    };
+    match started.await {
+        Ok(()) => Ok((info, params.sectors)),
+        Err(error) => remove(app, kernel, tether, info.id).await.and(Err(error)),
+    }
+}
+
+/// Gives the device and its size in sectors.
+async fn recover(app: &App, kernel: &Kernel, tether: &Tether, info: Info) -> Result<(Info, u64), RpcError> {
+    let params = Params::new(&tether.shape, tether.sectors());
+    let has = kernel.params(info.id, params).await?;
+    has.admit(&params).map_err(|text| refusal(libc::EINVAL, format!("ublk device {}: {text}", info.id)))?;
+    kernel.begin_recovery(info.id).await?;
+    serve(app, tether, info).await?;
+    kernel.end_recovery(info.id).await?;
+    Ok((info, has.sectors))
+}
+
+async fn serve(app: &App, tether: &Tether, info: Info) -> Result<(), RpcError> {
+    let port = tether.port;
+    let opened = app.core().call(tether.core, move |core| server::open(core, port, info)).await;
+    let opened = opened.ok_or_else(|| RpcError::internal("the core has stopped"))?;
+    opened.map_err(|error| kernel::failed(info.id, "opening its queues", &error))
+}
+
+async fn let_go(app: &App, tether: &Tether) -> Result<(), RpcError> {
+    let port = tether.port;
+    app.core().post(tether.core, move |core| server::close(core, port));
+    tether.close().await
+}
+
+/// Removes a device that this process serves.
+async fn remove(app: &App, kernel: &Kernel, tether: &Tether, id: u32) -> Result<(), RpcError> {
+    let port = tether.port;
+    app.core().call(tether.core, move |core| server::refuse(core, port)).await;
+    let stopped = kernel.stop(id).await;
+    let closed = let_go(app, tether).await;
+    stopped?;
+    kernel.delete(id).await.and(closed)
+}
+
+async fn detach(app: &App, uuid: Uuid) -> RpcResult {
+    let detached = in_turn(app, uuid, async |disk| {
+        if let Some(disk) = disk {
+            // Whatever fails, it is not served any more; the next call finds what is left by its mark.
+            let removed = remove(app, &disk.target.kernel, &disk.tether, disk.info.id).await;
+            app.module(Ublk::default).disks.borrow_mut().remove(&uuid);
+            return removed.map(|()| true);
+        }
+        let Ok(kernel) = Kernel::open(app.core()).await else { return Ok(false) };
+        let Some(left) = kernel.find(uuid).await? else { return Ok(false) };
+        kernel.remove_left(left.id).await.map(|()| true)
+    });
+    detached.await.map(Value::Bool)
+}
+
+/// Shows a new size where the kernel can.
+async fn follow_size(app: App, uuid: Uuid) {
+    let follow = async |disk: Option<Rc<Disk>>| {
+        let Some(disk) = disk.filter(|disk| disk.sectors.get() != disk.tether.sectors()) else { return };
+        let (id, sectors) = (disk.info.id, disk.tether.sectors());
+        if disk.info.features & abi::CAN_RESIZE == 0 {
+            return tracing::warn!(id, "before Linux 6.16 a ublk device keeps its size until it is started anew");
+        }
+        match disk.target.kernel.resize(id, sectors).await {
+            Ok(()) => disk.sectors.set(sectors),
+            Err(error) => tracing::warn!(error = error.message, "a ublk device keeps its size"),
+        }
+    };
+    in_turn(&app, uuid, follow).await;
+}
+
+impl Disk {
+    fn describe(&self) -> Value {
+        let Self { tether, info, .. } = self;
+        json!({ "ublk_device": format!("/dev/ublkb{}", info.id), "id": info.id, "queue_depth": info.depth,
+            "num_queues": info.queues, "bdev_name": tether.bdev_name(), "uuid": tether.shape.uuid,
+            "size_bytes": self.sectors.get() * SECTOR_BYTES, "read_only": tether.shape.read_only })
+    }
+
+    fn saved(&self) -> Option<(String, Value)> {
+        let Self { tether, info, .. } = self;
+        let mut params = json!({ "bdev_name": tether.bdev_name()?, "ublk_id": info.id, "num_queues": info.queues,
+            "queue_depth": info.depth });
+        if tether.is_read_only() {
+            params["read_only"] = json!(true);
+        }
+        Some(("ublk_start_disk".to_owned(), params))
+    }
+}

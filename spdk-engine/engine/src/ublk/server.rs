@@ -1,0 +1,143 @@
+//! The queues of one device, on the core of its port.
+//!
+//! *Flow.* The ring is asked in each turn while it has traffic, and watched otherwise → port → the results of a turn go back in one
+//! system call, which also fetches the next requests.
+//!
+//! *Invariants.* Each tag is either being fetched or open. The kernel cannot stop a device that has open requests, so [`refuse`] comes
+//! before that, and [`close`] after it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::io;
+use std::rc::Rc;
+
+use addax_hugepages::BufSlice;
+use nvme_wire::Status;
+
+use super::abi::{Descriptor, Info};
+use super::sys::{self, Queues};
+use crate::bdev::IoStatus;
+use crate::frontend::{Client, Port, PortId};
+use crate::reactor::{Core, OnReady, Polled, WatchId};
+
+/// Requests that are taken before others on the core have their turn.
+const BATCH: usize = 64;
+
+struct Server {
+    port: Rc<Port>,
+    queues: RefCell<Queues>,
+    depth: u32,
+    /// By the number of a tag over all queues.
+    open: Vec<Cell<Option<Descriptor>>>,
+    is_refusing: Cell<bool>,
+    turn_is_asked: Cell<bool>,
+}
+
+#[derive(Default)]
+struct Servers(RefCell<HashMap<PortId, (Rc<Server>, WatchId)>>);
+
+/// Fetches on all tags of a device, which the kernel waits for before it starts or recovers it.
+pub fn open(core: &Core, port: PortId, info: Info) -> io::Result<()> {
+    if let Err(error) = sys::become_flusher() {
+        tracing::warn!(%error, "without CAP_SYS_RESOURCE a ublk device can stall when memory is short");
+    }
+    let server = Rc::new(Server {
+        port: port.on(core),
+        queues: Queues::open(info.id, info.queues, info.depth)?.into(),
+        depth: info.depth.into(),
+        open: vec![Cell::new(None); usize::from(info.queues) * usize::from(info.depth)],
+        is_refusing: Cell::new(false),
+        turn_is_asked: Cell::new(false),
+    });
+    (0..server.open.len() as u32).for_each(|number| server.queues.borrow_mut().fetch(server.place(number), None));
+    server.ask_turn(core);
+    let watch = core.watch_hot(server.queues.borrow().raw(), Rc::clone(&server) as _);
+    core.local(Servers::default).0.borrow_mut().insert(port, (server, watch));
+    Ok(())
+}
+
+/// Fails what is open, and all that comes.
+pub fn refuse(core: &Core, port: PortId) {
+    let Some((server, _)) = core.local(Servers::default).0.borrow().get(&port).cloned() else { return };
+    server.is_refusing.set(true);
+    server.port.withdraw(core, &(Rc::clone(&server) as _));
+    (0..server.open.len() as u32).for_each(|number| Rc::clone(&server).done(core, number, Status::INTERNAL_ERROR));
+}
+
+/// Lets the device go, without an answer to what is open.
+pub fn close(core: &Core, port: PortId) {
+    let Some((server, watch)) = core.local(Servers::default).0.borrow_mut().remove(&port) else { return };
+    core.unwatch(watch);
+    server.port.withdraw(core, &(Rc::clone(&server) as _));
+}
+
+impl Server {
+    /// Queue and tag.
+    fn place(&self, number: u32) -> (u16, u16) {
+        ((number / self.depth) as u16, (number % self.depth) as u16)
+    }
+
+    fn ask_turn(self: &Rc<Self>, core: &Core) {
+        if !self.turn_is_asked.replace(true) {
+            core.queue_flush(Rc::clone(self) as _);
+        }
+    }
+
+    fn begin(self: &Rc<Self>, core: &Core, number: u32, descriptor: Descriptor) {
+        self.open[number as usize].set(Some(descriptor));
+        match descriptor.request() {
+            _ if self.is_refusing.get() => Rc::clone(self).done(core, number, Status::INTERNAL_ERROR),
+            Some(request) => self.port.submit(core, Rc::clone(self) as _, number, request),
+            None => Rc::clone(self).done(core, number, Status::INVALID_OPCODE),
+        }
+    }
+}
+
+impl OnReady for Server {
+    fn readable(self: Rc<Self>, core: &Core) {
+        self.poll(core);
+    }
+
+    fn writable(self: Rc<Self>, _core: &Core) {}
+
+    fn poll(self: Rc<Self>, core: &Core) -> Polled {
+        for count in 0..BATCH {
+            let next = self.queues.borrow_mut().next();
+            match next {
+                None if count == 0 => return Polled::Nothing,
+                None => break,
+                Some(((queue, tag), Ok(request))) => {
+                    self.begin(core, u32::from(queue) * self.depth + u32::from(tag), request)
+                }
+                // The device was stopped.
+                Some((_, Err(error))) if error.raw_os_error() == Some(libc::ENODEV) => {}
+                Some((place, Err(error))) => tracing::error!(?place, %error, "a tag of a ublk device is lost"),
+            }
+        }
+        Polled::Worked
+    }
+
+    fn turn_ends(self: Rc<Self>, core: &Core) {
+        self.turn_is_asked.set(false);
+        if !self.queues.borrow_mut().submit() {
+            self.ask_turn(core);
+        }
+    }
+}
+
+impl Client for Server {
+    fn capture(&self, tag: u32, at: u64, into: &mut [u8]) -> bool {
+        self.queues.borrow().read(self.place(tag), at, into)
+    }
+
+    fn deliver(&self, tag: u32, at: u64, data: &BufSlice) -> bool {
+        self.queues.borrow().write(self.place(tag), at, data)
+    }
+
+    fn done(self: Rc<Self>, core: &Core, tag: u32, status: IoStatus) {
+        if let Some(descriptor) = self.open[tag as usize].take() {
+            self.queues.borrow_mut().fetch(self.place(tag), Some(descriptor.result(status)));
+            self.ask_turn(core);
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! vhost-user-blk: a device as a virtio disk of a virtual machine, whose queues the engine reads in the guest's own memory. Here are the
+//! controllers and their methods.
+//!
+//! *Flow.* A controller listens → `session` follows the peer's `message`s on the control core → each `ring` runs on the core of the disk's
+//! port, reads requests by `blk`, and notes them in `inflight` for the next process.
+//!
+//! *Invariants.* A controller serves one peer at a time; the next waits. It outlives its device ([`crate::frontend`]). The guest is not
+//! trusted. Whoever reaches the socket is: it may use the disk, and could end the engine by cutting memory short that it has shared.
+
+mod blk;
+mod inflight;
+mod message;
+mod ring;
+mod session;
+mod sys;
+#[cfg(test)]
+mod tests;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::rc::Rc;
+
+use futures::future::{Either, select};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::app::App;
+use crate::frontend::{self, Tether, refusal};
+use crate::nbd::listen_at_path;
+use crate::reactor::Core;
+use crate::reactor::driver::{NANOS_PER_MS, Nanos};
+use crate::reactor::socket::Watched;
+use crate::reactor::wait::Waiters;
+use crate::rpc::params::decode;
+use crate::rpc::{Methods, RpcError, RpcResult, When};
+use blk::SERIAL_BYTES;
+use session::Session;
+
+const TRANSPORT: &str = "vhost_user_blk";
+/// The rest after each connection.
+const REST_NS: Nanos = 10 * NANOS_PER_MS;
+
+/// Where the sockets of controllers are whose names are no absolute paths; the working directory unless it is set.
+#[derive(Debug, Default)]
+pub struct SocketFolder(pub RefCell<PathBuf>);
+
+#[derive(Default)]
+struct Controllers(RefCell<BTreeMap<String, Rc<Controller>>>);
+
+struct Controller {
+    config: Create,
+    socket: PathBuf,
+    tether: Rc<Tether>,
+    session: RefCell<Option<Rc<Session>>>,
+    is_ending: Cell<bool>,
+    has_ended: Cell<bool>,
+    changed: Waiters,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Create {
+    ctrlr: String,
+    dev_name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cpumask: Option<String>,
+    #[serde(default)]
+    readonly: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    transport: Option<String>,
+    /// Allows what is not offered: guests use split rings then.
+    #[serde(default, skip_serializing, rename = "packed_ring")]
+    _packed_ring: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    serial: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Named {
+    ctrlr: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Get {
+    name: Option<String>,
+}
+
+fn invalid() -> RpcError {
+    RpcError::invalid_params("Invalid argument")
+}
+
+/// Adds this module's methods.
+pub fn register(m: &mut Methods) {
+    // SPDK's methods have one code for all refusals.
+    let as_spdk = |error: RpcError| RpcError::invalid_params(error.message);
+    m.add("vhost_create_blk_controller", When::Runtime, move |app, p| async move {
+        create(&app, decode(p, invalid)?).await.map(|_| json!(true)).map_err(as_spdk)
+    });
+    m.add("vhost_delete_controller", When::Runtime, move |app, p| async move {
+        let Named { ctrlr } = decode(p, invalid)?;
+        match find(&app, &ctrlr) {
+            None => Err(RpcError::errno(libc::ENODEV)),
+            Some(controller) if controller.session.borrow().is_some() => Err(RpcError::errno(libc::EBUSY)),
+            Some(controller) => delete(&app, &controller).await,
+        }
+        .map_err(as_spdk)
+    });
+    m.add("vhost_get_controllers", When::Runtime, |app, p| async move { get(&app, decode(p, invalid)?).await });
+    m.add(
+        "addax_vhost_attach_controller",
+        When::Runtime,
+        |app, p| async move { attach(&app, decode(p, invalid)?).await },
+    );
+    m.add("addax_vhost_detach_controller", When::Runtime, |app, p| async move {
+        match find(&app, &decode::<Named>(p, invalid)?.ctrlr) {
+            Some(controller) => delete(&app, &controller).await,
+            None => Ok(json!(false)),
+        }
+    });
+    m.add_config("vhost_blk", |app| {
+        let saved = |controller: Rc<Controller>| {
+            let config = Create { dev_name: controller.tether.bdev_name()?, ..controller.config.clone() };
+            Some(("vhost_create_blk_controller".to_owned(), json!(config)))
+        };
+        all(app).into_iter().filter_map(saved).collect()
+    });
+}
+
+fn all(app: &App) -> Vec<Rc<Controller>> {
+    app.module(Controllers::default).0.borrow().values().cloned().collect()
+}
+
+fn find(app: &App, name: &str) -> Option<Rc<Controller>> {
+    app.module(Controllers::default).0.borrow().get(name).cloned()
+}
+
+async fn attach(app: &App, config: Create) -> RpcResult {
+    let Some(controller) = find(app, &config.ctrlr) else {
+        return Ok(json!({ "socket": create(app, config).await?.socket }));
+    };
+    let uuid =
+        app.registry().find(&config.dev_name).ok_or_else(|| frontend::missing(&config.dev_name))?.bdev.info().uuid;
+    let (has, ctrlr) = (&controller.config, &config.ctrlr);
+    if controller.is_ending.get() {
+        return Err(refusal(libc::EBUSY, format!("ctrlr {ctrlr:?} is being deleted")));
+    }
+    if (uuid, config.readonly, &config.serial) != (controller.tether.shape.uuid, has.readonly, &has.serial) {
+        return Err(refusal(libc::EEXIST, format!("ctrlr {ctrlr:?} serves another device, or with other options")));
+    }
+    controller.tether.resume(&config.dev_name).await?;
+    Ok(json!({ "socket": controller.socket }))
+}
+
+async fn create(app: &App, config: Create) -> Result<Rc<Controller>, RpcError> {
+    let Create { ctrlr, serial, .. } = &config;
+    if let Some(other) = config.transport.as_ref().filter(|transport| *transport != TRANSPORT) {
+        return Err(refusal(libc::EINVAL, format!("transport {other:?}: {TRANSPORT} is allowed")));
+    }
+    if let Some(text) = serial.as_ref().filter(|text| text.len() > SERIAL_BYTES || !text.is_ascii()) {
+        return Err(refusal(
+            libc::EINVAL,
+            format!("serial {text:?}: at most {SERIAL_BYTES} ASCII characters are allowed"),
+        ));
+    }
+    let taken = || find(app, ctrlr).map_or(Ok(()), |_| Err(RpcError::errno(libc::EEXIST)));
+    taken()?;
+    let cores = frontend::cores(app, config.cpumask.as_deref())?;
+    let tether = Tether::new(app, "vhost", &config.dev_name, config.readonly, &cores).await?;
+    let socket = app.module(SocketFolder::default).0.borrow().join(ctrlr);
+    let listen = || {
+        listen_at_path(&socket.to_string_lossy()).map_err(|error| {
+            refusal(error.raw_os_error().unwrap_or(libc::EINVAL), format!("socket {}: {error}", socket.display()))
+        })
+    };
+    let listener = match taken().and_then(|()| listen()) {
+        Ok(listener) => listener,
+        Err(error) => return tether.close().await.and(Err(error)),
+    };
+    let (session, is_ending, has_ended, changed) = Default::default();
+    let controller = Rc::new(Controller { config, socket, tether, session, is_ending, has_ended, changed });
+    let told = Rc::downgrade(&controller);
+    controller.tether.on_resize(move || {
+        told.upgrade().and_then(|told| told.session.borrow().clone()).inspect(|session| session.announce_size());
+    });
+    app.module(Controllers::default).0.borrow_mut().insert(controller.config.ctrlr.clone(), Rc::clone(&controller));
+    app.core().spawn(Rc::clone(&controller).listen(app.core().clone(), listener));
+    Ok(controller)
+}
+
+impl Controller {
+    async fn listen(self: Rc<Self>, core: Core, listener: UnixListener) {
+        let watched = Watched::new(&core, listener.as_raw_fd());
+        let end = || self.changed.until(|| self.is_ending.get());
+        let text = self.config.serial.clone().unwrap_or_else(|| self.tether.shape.uuid.simple().to_string());
+        let serial = std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0));
+        while let Either::Right((accepted, _)) = select(pin!(end()), pin!(watched.read(|| listener.accept()))).await {
+            let served = async {
+                let session = Rc::new(Session::new(core.clone(), Rc::clone(&self.tether), serial));
+                self.session.replace(Some(Rc::clone(&session)));
+                session.serve(accepted?.0, end()).await
+            };
+            if let Err(error) = served.await {
+                tracing::warn!(ctrlr = self.config.ctrlr, %error, "a vhost-user connection has failed");
+            }
+            self.session.take();
+            core.sleep(REST_NS).await;
+        }
+        let _ = std::fs::remove_file(&self.socket);
+        self.has_ended.set(true);
+        self.changed.wake();
+    }
+}
+
+async fn delete(app: &App, controller: &Rc<Controller>) -> RpcResult {
+    controller.is_ending.set(true);
+    controller.changed.wake();
+    // Bounded by the deadline of a ring's stop.
+    controller.changed.until(|| controller.has_ended.get()).await;
+    let closed = controller.tether.close().await;
+    app.module(Controllers::default).0.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, controller));
+    closed.map(|()| json!(true))
+}
+
+async fn get(app: &App, Get { name }: Get) -> RpcResult {
+    let chosen = match name {
+        Some(name) => vec![find(app, &name).ok_or_else(|| RpcError::internal("No such device"))?],
+        None => all(app),
+    };
+    let mut told = Vec::new();
+    for controller in chosen {
+        let (Controller { config, tether, .. }, port) = (&*controller, controller.tether.port);
+        let requests = app.core().call(tether.core, move |core| port.on(core).requests()).await;
+        let session = controller.session.borrow().as_ref().map(|session| {
+            json!({ "vid": 0, "id": 0, "name": format!("{}s0", config.ctrlr), "started": session.queues() > 0,
+                "max_queues": session.queues(), "inflight_task_cnt": requests })
+        });
+        let block = json!({ "readonly": tether.shape.read_only, "bdev": tether.bdev_name(), "transport": TRANSPORT });
+        told.push(
+            json!({ "ctrlr": config.ctrlr, "cpumask": frontend::cpumask(app, &[tether.core]), "delay_base_us": 0,
+            "iops_threshold": 60_000, "socket": controller.socket, "sessions": session.as_slice(),
+            "backend_specific": { "block": block } }),
+        );
+    }
+    Ok(Value::Array(told))
+}
