@@ -25,6 +25,7 @@ need nbdinfo libnbd-bin
 need ip iproute2
 need nsenter util-linux
 need faketime faketime
+need socat socat
 # The guest's shell must not need libraries, so another build of the same program will not do.
 dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing busybox-static"

@@ -19,8 +19,18 @@ use anyhow::{Context, Result, bail, ensure};
 use super::{cpio, kernel};
 
 /// Kernel modules in the image, by file name without suffix; their dependencies come along.
-const MODULES: &[&str] =
-    &["virtio_net", "virtio_blk", "virtio-rng", "nvme-tcp", "ext4", "xfs", "crc32c_generic", "crc32c-intel", "loop"];
+const MODULES: &[&str] = &[
+    "virtio_net",
+    "virtio_blk",
+    "virtio-rng",
+    "nvme-tcp",
+    "ext4",
+    "xfs",
+    "crc32c_generic",
+    "crc32c-intel",
+    "loop",
+    "ublk_drv",
+];
 
 /// Host programs in every image.
 const TOOLS: &[&str] = &["nvme", "mke2fs", "e2fsck"];

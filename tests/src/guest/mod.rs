@@ -50,6 +50,10 @@ pub struct GuestConfig {
     pub drives: Vec<PathBuf>,
     /// Host programs to have in the guest's `/sbin` beside `nvme`, `mke2fs`, `e2fsck` and BusyBox.
     pub extra_tools: Vec<String>,
+    /// More options for QEMU; disks among them come after [`Self::drives`].
+    pub qemu_options: Vec<String>,
+    /// The disk with the ext4 file system from which the guest runs, instead of from its memory.
+    pub root: Option<String>,
     /// Bounds the time from the start of QEMU until commands are taken.
     pub boot_timeout: Duration,
 }
@@ -61,6 +65,8 @@ impl Default for GuestConfig {
             cpus: 2,
             drives: Vec::new(),
             extra_tools: Vec::new(),
+            qemu_options: Vec::new(),
+            root: None,
             boot_timeout: Duration::from_secs(180),
         }
     }
@@ -309,7 +315,8 @@ fn arguments(config: &GuestConfig, image: &Image, folder: &Path) -> Vec<String> 
     add("-smp", config.cpus.to_string());
     add("-kernel", image.kernel.display().to_string());
     add("-initrd", image.initrd.display().to_string());
-    add("-append", "console=ttyS0 quiet loglevel=5 panic=-1 mitigations=off tsc=unstable".into());
+    let root = config.root.as_ref().map_or(String::new(), |device| format!(" volume={device}"));
+    add("-append", format!("console=ttyS0 quiet loglevel=5 panic=-1 mitigations=off tsc=unstable{root}"));
     add("-serial", format!("file:{}", file("console.log")));
     add("-netdev", "user,id=net,net=10.0.2.0/24,restrict=off".into());
     add("-device", "virtio-net-pci,netdev=net".into());
@@ -323,6 +330,7 @@ fn arguments(config: &GuestConfig, image: &Image, folder: &Path) -> Vec<String> 
         add("-drive", format!("file={},format=raw,if=none,id=drive{index},readonly=on", option_path(drive)));
         add("-device", format!("virtio-blk-pci,drive=drive{index}"));
     }
+    arguments.extend(config.qemu_options.iter().cloned());
     arguments
 }
 
