@@ -1,11 +1,17 @@
 //! The fixed newstyle handshake: options in, replies out, until an export is chosen. [`Haggling`] decides, without I/O.
 //!
+//! *Invariants.* Nothing that was sent before TLS began counts afterwards. Where TLS is required, nothing is told without it.
+//!
 //! *Bounds.* So many options of so many bytes; beyond them, and for what is no option, the connection ends.
 
 use std::io;
 
+use super::tls::Tls;
 use super::wire::{ALLOCATION_ID, Agreed, Offer, PAYLOAD_BYTES_MAX, Reader, fields};
+use crate::nvmf::log_limit::LogLimit;
+use crate::reactor::net::Stream;
 use crate::reactor::socket::Socket;
+use crate::reactor::{Core, tls};
 
 /// A client that lists exports asks twice for each.
 const OPTIONS_MAX: usize = 4096;
@@ -21,6 +27,7 @@ mod option {
     pub const EXPORT_NAME: u32 = 1;
     pub const ABORT: u32 = 2;
     pub const LIST: u32 = 3;
+    pub const START_TLS: u32 = 5;
     pub const INFO: u32 = 6;
     pub const GO: u32 = 7;
     pub const STRUCTURED: u32 = 8;
@@ -35,11 +42,19 @@ mod reply {
     pub const CONTEXT: u32 = 4;
     pub const UNSUPPORTED: u32 = 0x8000_0001;
     pub const INVALID: u32 = 0x8000_0003;
+    pub const TLS_REQUIRED: u32 = 0x8000_0005;
     pub const UNKNOWN: u32 = 0x8000_0006;
 }
 
 /// Greets a client and answers it; `None` when it chooses nothing. `pause` is awaited after each option.
-pub async fn run(socket: &Socket, offers: &[Offer], pause: impl AsyncFn()) -> io::Result<Option<Agreed>> {
+pub async fn run(
+    core: &Core,
+    stream: Box<dyn Stream>,
+    offers: &[Offer],
+    tls: Option<&Tls>,
+    pause: impl AsyncFn(),
+) -> io::Result<Option<(Agreed, Box<dyn Stream>)>> {
+    let mut socket = Socket::new(core, stream);
     socket.send(&fields!(u64::from_be_bytes(*b"NBDMAGIC"), OPTION_MAGIC, FIXED_NEWSTYLE | NO_ZEROES), None).await?;
     let mut flags = [0; 4];
     socket.receive(&mut flags).await?;
@@ -47,7 +62,9 @@ pub async fn run(socket: &Socket, offers: &[Offer], pause: impl AsyncFn()) -> io
     if flags & !u32::from(FIXED_NEWSTYLE | NO_ZEROES) != 0 {
         return Err(io::Error::other(format!("client flags {flags:#x}: 0 to 3 are allowed")));
     }
-    let mut haggling = Haggling { pads: flags & u32::from(NO_ZEROES) == 0, ..Haggling::default() };
+    let security =
+        tls.map_or(Security::None, |tls| if tls.is_required() { Security::Required } else { Security::Offered });
+    let mut haggling = Haggling::new(flags & u32::from(NO_ZEROES) == 0, security);
     for _ in 0..OPTIONS_MAX {
         let mut head = [0; 16];
         socket.receive(&mut head).await?;
@@ -59,19 +76,43 @@ pub async fn run(socket: &Socket, offers: &[Offer], pause: impl AsyncFn()) -> io
         };
         let mut data = vec![0; length as usize];
         socket.receive(&mut data).await?;
+        let before = haggling.security;
         socket.send(&haggling.answer(option, &data, offers), None).await?;
+        if let Some(tls) = tls.filter(|_| haggling.security != before) {
+            socket = Socket::new(core, secure(core, socket, tls).await?);
+        }
         if haggling.agreed.is_some() || matches!(option, option::ABORT | option::EXPORT_NAME) {
             break;
         }
         pause().await;
     }
-    Ok(haggling.agreed)
+    Ok(haggling.agreed.map(|agreed| (agreed, socket.into_stream())))
+}
+
+async fn secure(core: &Core, socket: Socket, own: &Tls) -> io::Result<Box<dyn Stream>> {
+    let keys = |identities: &[Vec<u8>]| Some(own.key_of(identities).into_iter().collect());
+    tls::accept(socket, Vec::new(), own.certificates.clone(), keys).await.inspect_err(|error| {
+        if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
+            tracing::warn!(%error, left_out, "TLS handshake of an NBD client failed");
+        }
+    })
+}
+
+/// How it is with TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Security {
+    None,
+    Offered,
+    Required,
+    /// From the reply on that has made it so.
+    Started,
 }
 
 /// What a client has asked for so far.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Haggling {
     pads: bool,
+    pub security: Security,
     structured: bool,
     /// The export of which it wants to know what is allocated.
     allocation: Option<String>,
@@ -79,10 +120,17 @@ pub struct Haggling {
 }
 
 impl Haggling {
+    /// With `pads`, the oldest way to choose is answered with its zeroes.
+    pub fn new(pads: bool, security: Security) -> Self {
+        Self { pads, security, structured: false, allocation: None, agreed: None }
+    }
+
     /// The bytes that answer an option.
     pub fn answer(&mut self, option: u32, data: &[u8], offers: &[Offer]) -> Vec<u8> {
         if option == option::EXPORT_NAME {
-            let Ok(offer) = find(offers, Some(data)) else { return Vec::new() };
+            let (Ok(offer), false) = (find(offers, Some(data)), self.security == Security::Required) else {
+                return Vec::new();
+            };
             self.choose(offer);
             return [fields!(offer.bytes, self.flags(offer)), vec![0; if self.pads { 124 } else { 0 }]].concat();
         }
@@ -98,8 +146,15 @@ impl Haggling {
         const INFO_EXPORT: u16 = 0;
         const INFO_BLOCK_SIZE: u16 = 3;
         match option {
-            option::LIST | option::STRUCTURED if !data.0.is_empty() => Err(reply::INVALID),
             option::ABORT => Ok(Vec::new()),
+            option::START_TLS if self.security == Security::None => Err(reply::UNSUPPORTED),
+            option::START_TLS if self.security == Security::Started || !data.0.is_empty() => Err(reply::INVALID),
+            option::START_TLS => {
+                *self = Self::new(self.pads, Security::Started);
+                Ok(Vec::new())
+            }
+            _ if self.security == Security::Required => Err(reply::TLS_REQUIRED),
+            option::LIST | option::STRUCTURED if !data.0.is_empty() => Err(reply::INVALID),
             option::STRUCTURED => {
                 self.structured = true;
                 Ok(Vec::new())
@@ -151,7 +206,9 @@ impl Haggling {
         const TRIM: u16 = 1 << 5;
         const WRITE_ZEROES: u16 = 1 << 6;
         const DONT_FRAGMENT: u16 = 1 << 7;
-        let writes = if offer.trims { WRITE_ZEROES | TRIM } else { WRITE_ZEROES };
+        const RESIZE: u16 = 1 << 9;
+        let writes =
+            WRITE_ZEROES | if offer.trims { TRIM } else { 0 } | if offer.bytes_max.is_some() { RESIZE } else { 0 };
         ALWAYS | if offer.read_only { READ_ONLY } else { writes } | if self.structured { DONT_FRAGMENT } else { 0 }
     }
 }

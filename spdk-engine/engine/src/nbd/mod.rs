@@ -1,15 +1,17 @@
-//! An NBD server, for QEMU, fio, libnbd and whatever else has no NVMe: fixed newstyle, structured replies, `base:allocation`, several
-//! connections to an export, on Unix and TCP sockets (the NBD project's protocol description). Here are its methods.
+//! An NBD server, for QEMU, fio, libnbd and whatever else has no NVMe: fixed newstyle, structured replies, `base:allocation`, TLS,
+//! resize, several connections to an export, on Unix and TCP sockets (the NBD project's protocol description). Here are its methods.
 //!
 //! *Flow.* `server` accepts → `handshake` → `transmission` on a data core, in the frames of `wire`.
 //!
-//! *Invariants.* Whoever reaches a socket may use its exports. A writable export is its device's only writer. A removal is answered
-//! only after all I/O of the export has completed; an export goes with its device. A connection keeps the size that it was told.
+//! *Invariants.* Whoever reaches a socket, and passes its TLS, may use all its exports. A writable export is its device's only writer. A
+//! removal is answered only after all I/O of the export has completed; an export goes with its device. A connection may use all that its
+//! device has now, whatever it was told; no client makes a device smaller.
 
 mod handshake;
 mod server;
 #[cfg(test)]
 mod tests;
+mod tls;
 mod transmission;
 mod wire;
 
@@ -23,11 +25,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::app::App;
+use crate::bdev::lvol;
 use crate::bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 pub(crate) use server::listen_at_path;
 use server::{Export, Server};
+use tls::Tls;
 
 const NAME_BYTES_MAX: usize = 256;
 
@@ -45,6 +49,18 @@ struct Exported {
     bdev_name: String,
     #[serde(default)]
     read_only: bool,
+    /// To which clients may grow the device, a logical volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_size_in_mib: Option<u64>,
+    /// The same for all exports of an address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls: Option<tls::Config>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct At {
+    address: String,
 }
 
 #[derive(Clone, Deserialize)]
@@ -63,6 +79,7 @@ pub fn register(m: &mut Methods) {
         When::Runtime,
         |app, p| async move { remove(app, decode(p, decode_failed)?).await },
     );
+    m.add("addax_nbd_reload_tls", When::Runtime, |app, p| async move { reload(&app, &decode(p, decode_failed)?) });
     m.add("addax_nbd_get_exports", When::Runtime, |app, _| async move {
         let told = exports(&app).into_iter().map(|export| {
             let mut told = json!(export.config);
@@ -100,15 +117,36 @@ fn add(app: &App, config: Exported) -> RpcResult {
     let access = if config.read_only { Access::ReadOnly } else { Access::WriteOne("nbd") };
     let desc = app.registry().open(&config.bdev_name, access, listener);
     let desc = desc.map_err(|error| RpcError::new((-error.errno()).into(), error.to_string()))?;
+    if let Some(mib) = config.max_size_in_mib.filter(|_| config.read_only || !lvol::is_volume(app, &config.bdev_name)) {
+        return Err(RpcError::invalid_params(format!(
+            "max_size_in_mib {mib}: allowed only for a logical volume that is written"
+        )));
+    }
     let refused = |error| RpcError::invalid_params(format!("address {address:?}: {error}"));
     let exports = match app.module(Servers::default).0.borrow_mut().entry(address.clone()) {
+        Entry::Occupied(server) if server.get().tls.as_ref().map(|tls| tls.borrow().config.clone()) != config.tls => {
+            return Err(RpcError::invalid_params(format!(
+                "tls: only that of the other exports at {address} is allowed"
+            )));
+        }
         Entry::Occupied(server) => Rc::clone(&server.get().exports),
-        Entry::Vacant(place) => Rc::clone(&place.insert(Server::start(app, address).map_err(refused)?).exports),
+        Entry::Vacant(place) => {
+            let tls = config.tls.as_ref().map(|tls| Tls::load(app, tls)).transpose()?;
+            Rc::clone(&place.insert(Server::start(app, address, tls).map_err(refused)?).exports)
+        }
     };
     if exports.borrow().contains_key(name) {
         return Err(RpcError::new((-libc::EEXIST).into(), format!("name {name:?} is taken at {address}")));
     }
     exports.borrow_mut().insert(name.clone(), Export::new(config, desc));
+    Ok(json!(true))
+}
+
+fn reload(app: &App, At { address }: &At) -> RpcResult {
+    let tls = app.module(Servers::default).0.borrow().get(address).and_then(|server| server.tls.clone());
+    let tls = tls.ok_or_else(|| RpcError::new((-libc::ENODEV).into(), format!("no export with TLS at {address}")))?;
+    let loaded = Tls::load(app, &tls.borrow().config)?;
+    tls.replace(Rc::new(loaded));
     Ok(json!(true))
 }
 

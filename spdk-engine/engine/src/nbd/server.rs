@@ -8,12 +8,15 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use futures::channel::oneshot;
-use futures::future::{FutureExt, RemoteHandle, Shared, join_all};
+use futures::StreamExt;
+use futures::channel::{mpsc, oneshot};
+use futures::future::{FutureExt, RemoteHandle, Shared, join, join_all};
 
-use super::wire::Offer;
+use super::tls::Tls;
+use super::wire::{Error, Offer};
 use super::{Exported, handshake, transmission};
 use crate::app::App;
+use crate::bdev::lvol;
 use crate::bdev::registry::Desc;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
@@ -68,7 +71,16 @@ impl Export {
             block_size: info.block_size,
             read_only: self.config.read_only || !info.io_types.write,
             trims: info.io_types.unmap,
+            bytes_max: self.config.max_size_in_mib.map(|mib| mib.saturating_mul(1 << 20)),
         }
+    }
+
+    async fn grow(&self, app: &App, bytes: u64) -> Result<(), Error> {
+        let name = self.desc.entry().bdev.info().name;
+        lvol::grow(app, &name, bytes).await.map_err(|error| {
+            tracing::debug!(name, bytes, error.message, "an NBD client's device does not grow");
+            if error.message == nix::errno::Errno::ENOSPC.desc() { Error::NoSpace } else { Error::Io }
+        })
     }
 }
 
@@ -77,22 +89,24 @@ type Exports = RefCell<BTreeMap<String, Rc<Export>>>;
 /// Listens until it is dropped.
 pub struct Server {
     pub exports: Rc<Exports>,
+    /// For connections that come from now on.
+    pub tls: Option<Rc<RefCell<Rc<Tls>>>>,
     address: String,
     _accepting: RemoteHandle<()>,
 }
 
 impl Server {
     /// Listens at an IP address with a port, or at the absolute path of a Unix socket.
-    pub fn start(app: &App, address: &str) -> io::Result<Self> {
+    pub fn start(app: &App, address: &str, tls: Option<Tls>) -> io::Result<Self> {
         let listener = match address.parse() {
             Ok(address) => app.net().listen(address)?,
             Err(_) if address.starts_with('/') => Box::new(listen_at_path(address)?),
             Err(_) => return Err(io::Error::other("an IP address with a port, or an absolute path, is allowed")),
         };
-        let exports = Rc::default();
-        let (task, handle) = accept(app.core().clone(), listener, Rc::clone(&exports)).remote_handle();
+        let (exports, tls) = (Rc::default(), tls.map(|tls| Rc::new(RefCell::new(Rc::new(tls)))));
+        let (task, handle) = accept(app.clone(), listener, Rc::clone(&exports), tls.clone()).remote_handle();
         app.core().spawn(task);
-        Ok(Self { exports, address: address.to_owned(), _accepting: handle })
+        Ok(Self { exports, tls, address: address.to_owned(), _accepting: handle })
     }
 }
 
@@ -115,7 +129,8 @@ pub fn listen_at_path(path: &str) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn accept(core: Core, mut listener: Box<dyn Listener>, exports: Rc<Exports>) {
+async fn accept(app: App, mut listener: Box<dyn Listener>, exports: Rc<Exports>, tls: Option<Rc<RefCell<Rc<Tls>>>>) {
+    let core = app.core().clone();
     let watched = Watched::new(&core, listener.raw());
     let handshakes = Rc::new(());
     for number in 0.. {
@@ -124,7 +139,8 @@ async fn accept(core: Core, mut listener: Box<dyn Listener>, exports: Rc<Exports
             Ok(stream) => {
                 // A name that is given to another device meanwhile must not lead there.
                 let known = exports.borrow().values().map(|export| (export.offer(), Rc::downgrade(export))).unzip();
-                let served = connection(core.clone(), stream, known, Rc::clone(&handshakes), number);
+                let tls = tls.as_ref().map(|tls| Rc::clone(&tls.borrow()));
+                let served = connection(app.clone(), stream, known, tls, Rc::clone(&handshakes), number);
                 core.spawn(served.map(|outcome| tracing::debug!(?outcome, "an NBD connection has ended")));
             }
             Err(error) => {
@@ -137,20 +153,23 @@ async fn accept(core: Core, mut listener: Box<dyn Listener>, exports: Rc<Exports
 }
 
 async fn connection(
-    core: Core,
+    app: App,
     stream: Box<dyn Stream>,
     (offers, exports): (Vec<Offer>, Vec<Weak<Export>>),
+    tls: Option<Rc<Tls>>,
     in_handshake: Rc<()>,
     number: usize,
 ) -> io::Result<()> {
-    let socket = Socket::new(&core, stream);
-    let agreed = core.timeout(HANDSHAKE_NS, handshake::run(&socket, &offers, async || core.sleep(REST_NS).await)).await;
+    let core = app.core();
+    let haggle = handshake::run(core, stream, &offers, tls.as_deref(), async || core.sleep(REST_NS).await);
+    let agreed = core.timeout(HANDSHAKE_NS, haggle).await;
     drop(in_handshake);
-    let Some(agreed) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
+    let Some((agreed, stream)) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
     let export = exports.iter().filter_map(Weak::upgrade).find(|export| export.config.name == agreed.offer.name);
     let export =
         export.filter(|export| export.connections.get() < CONNECTIONS_MAX).ok_or(ErrorKind::ConnectionRefused)?;
-    let (entry, end, stream) = (Arc::clone(export.desc.entry()), export.end.clone(), socket.into_stream());
+    let (entry, end) = (Arc::clone(export.desc.entry()), export.end.clone());
+    let (growths, asked) = mpsc::channel(0);
     let cores = core.data_cores();
     let to = entry.bdev.home().unwrap_or(cores[number % cores.len()]);
     let serve = async move |core: Core| {
@@ -160,10 +179,13 @@ async fn connection(
         };
         core.timeout(HANDSHAKE_NS, join_all(cores.into_iter().map(settle))).await.ok_or(ErrorKind::TimedOut)?;
         let chan = entry.open(&core).map_err(io::Error::other)?;
-        transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, end).await
+        transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, growths, end).await
     };
     export.connections.update(|count| count + 1);
-    let outcome = core.call_async(to, move |core| serve(core.clone())).await;
+    let grow = asked.for_each(|(bytes, answer): (u64, oneshot::Sender<_>)| {
+        export.grow(&app, bytes).map(|outcome| answer.send(outcome).unwrap_or(()))
+    });
+    let (outcome, ()) = join(core.call_async(to, move |core| serve(core.clone())), grow).await;
     export.connections.update(|count| count - 1);
     export.left.wake();
     outcome.unwrap_or(Ok(()))

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
+use futures::channel::{mpsc, oneshot};
 use futures::future::{Either, join_all, select};
 
 use super::wire::{Agreed, Command, Error, PAYLOAD_BYTES_MAX, Request};
@@ -30,6 +31,9 @@ const CLEAR_BYTES: u64 = 32 << 20;
 /// How often one block status asks the device.
 const LOOKS_MAX: usize = 1024;
 
+/// Asks the control core to grow the device to so many bytes. A connection has no more of them waiting than it has requests.
+pub type Growths = mpsc::Sender<(u64, oneshot::Sender<Result<(), Error>>)>;
+
 struct Reply {
     head: Vec<u8>,
     data: Option<BufSlice>,
@@ -41,6 +45,9 @@ struct Connection {
     core: Core,
     chan: Chan,
     agreed: Agreed,
+    growths: Growths,
+    /// The size that the client knows of. The device has more where it was rounded up, or grown by others.
+    known_bytes: Cell<u64>,
     /// Requests without a reply on the wire, and their bytes.
     unanswered: Cell<(u32, u32)>,
     /// `None` ends the connection: its client keeps what is unanswered, and looks for the export again.
@@ -66,9 +73,18 @@ pub async fn settle(core: Core, bdev: Arc<dyn Bdev>) {
 }
 
 /// Serves a client until it leaves, or until `end`.
-pub async fn serve(core: Core, socket: Socket, chan: Chan, agreed: Agreed, end: impl Future) -> io::Result<()> {
+pub async fn serve(
+    core: Core,
+    socket: Socket,
+    chan: Chan,
+    agreed: Agreed,
+    growths: Growths,
+    end: impl Future,
+) -> io::Result<()> {
     let (unanswered, replies, executing, changed) = Default::default();
-    let connection = Rc::new(Connection { core, chan, agreed, unanswered, replies, executing, changed });
+    let known_bytes = Cell::new(agreed.offer.bytes);
+    let connection =
+        Rc::new(Connection { core, chan, agreed, growths, known_bytes, unanswered, replies, executing, changed });
     let all = connection.core.local(Connections::default);
     let key = all.0.borrow_mut().insert(Rc::clone(&connection));
     let outcome =
@@ -91,7 +107,7 @@ impl Connection {
             let mut bytes = [0; Request::SIZE];
             socket.receive(&mut bytes).await?;
             let request = Request::parse(&bytes).ok_or(ErrorKind::InvalidData)?;
-            let range = request.check(&self.agreed);
+            let range = request.check(&self.agreed, self.chan.num_blocks());
             let (held, is_read) = match request.command {
                 Command::Disconnect => break,
                 Command::Io(IoOp::Write { .. }) => (request.length, false),
@@ -149,6 +165,7 @@ impl Connection {
         let run = |op, range, bufs: Bufs| try_run(&self.core, &self.chan, op, range, bufs);
         match (request.command, data) {
             (Command::BlockStatus { one }, _) => return Ok(self.extents(range, one)),
+            (Command::Resize { bytes }, _) => self.resize(bytes).await?,
             (Command::Io(IoOp::Flush), _) => run(IoOp::Flush, range, Bufs::new()).await?,
             (Command::Io(op), Some(data)) => {
                 let mut rest = data.clone();
@@ -168,6 +185,18 @@ impl Connection {
             (Command::Disconnect | Command::Unknown, _) => return Err(Error::Invalid),
         }
         Ok(Vec::new())
+    }
+
+    async fn resize(&self, bytes: u64) -> Result<(), Error> {
+        if bytes < self.known_bytes.get() {
+            return Err(Error::Permission);
+        }
+        let (answer, answered) = oneshot::channel();
+        // Each clone has a place of its own in the channel.
+        self.growths.clone().try_send((bytes, answer)).map_err(|_| Error::Io)?;
+        self.core.timeout(TRANSFER_NS, answered).await.and_then(Result::ok).ok_or(Error::Io)??;
+        self.known_bytes.update(|known| known.max(bytes));
+        Ok(())
     }
 
     fn extents(&self, (mut lba, mut left): (u64, u64), one: bool) -> Vec<(u32, bool)> {

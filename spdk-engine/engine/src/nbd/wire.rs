@@ -59,6 +59,8 @@ pub struct Offer {
     pub block_size: u32,
     pub read_only: bool,
     pub trims: bool,
+    /// To which a client may have it grown, if at all.
+    pub bytes_max: Option<u64>,
 }
 
 /// What a handshake has come to.
@@ -95,6 +97,7 @@ impl From<Status> for Error {
 pub enum Command {
     Io(IoOp),
     BlockStatus { one: bool },
+    Resize { bytes: u64 },
     Disconnect,
     Unknown,
 }
@@ -126,6 +129,7 @@ impl Request {
             4 => Command::Io(IoOp::Unmap),
             6 => Command::Io(IoOp::WriteZeroes),
             7 => Command::BlockStatus { one: flags & ONE_EXTENT != 0 },
+            8 => Command::Resize { bytes: offset },
             _ => Command::Unknown,
         };
         Some(Self { command, flags, cookie, offset, length })
@@ -136,10 +140,18 @@ impl Request {
         self.flags & FUA != 0
     }
 
-    /// Its first block and how many, if it may be executed.
-    pub fn check(&self, Agreed { offer, allocation, .. }: &Agreed) -> Result<(u64, u64), Error> {
+    /// Its first block and how many, if it may be executed on a device that has `blocks` now.
+    pub fn check(&self, Agreed { offer, allocation, .. }: &Agreed, blocks: u64) -> Result<(u64, u64), Error> {
+        let (length, block) = (u64::from(self.length), u64::from(offer.block_size));
         let (flags, beyond) = match self.command {
-            Command::Io(IoOp::Flush) => return Ok((0, offer.bytes / u64::from(offer.block_size))),
+            Command::Io(IoOp::Flush) => return Ok((0, blocks)),
+            Command::Resize { bytes } => {
+                let most = offer.bytes_max.filter(|_| !offer.read_only).ok_or(Error::Permission)?;
+                if self.flags & !FUA != 0 || length != 0 || !bytes.is_multiple_of(block) {
+                    return Err(Error::Invalid);
+                }
+                return if bytes > most { Err(Error::NoSpace) } else { Ok((0, bytes / block)) };
+            }
             Command::Io(IoOp::Read) if self.length <= PAYLOAD_BYTES_MAX => (DONT_FRAGMENT, Error::Invalid),
             Command::BlockStatus { .. } if *allocation => (ONE_EXTENT, Error::Invalid),
             Command::Io(op) if op != IoOp::Read && offer.read_only => return Err(Error::Permission),
@@ -148,11 +160,10 @@ impl Request {
             Command::Io(IoOp::Unmap) if offer.trims => (0, Error::Invalid),
             _ => return Err(Error::Invalid),
         };
-        let (length, block) = (u64::from(self.length), u64::from(offer.block_size));
         if self.flags & !(flags | FUA) != 0 || length == 0 || !(self.offset | length).is_multiple_of(block) {
             return Err(Error::Invalid);
         }
-        self.offset.checked_add(length).filter(|end| *end <= offer.bytes).ok_or(beyond)?;
+        self.offset.checked_add(length).filter(|end| *end <= blocks * block).ok_or(beyond)?;
         Ok((self.offset / block, length / block))
     }
 

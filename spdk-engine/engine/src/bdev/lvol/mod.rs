@@ -42,12 +42,19 @@ mod tests;
 use crate::app::App;
 use crate::bdev::registry::Entry;
 use crate::rpc::Methods;
+pub use rpc::grow;
 use stores::Lvols;
 
 /// Adds this module's methods and its look at new devices.
 pub fn register(m: &mut Methods) {
     rpc::register(m);
     m.add_examiner(stores::MODULE, examine::examine);
+}
+
+/// Whether a device is a logical volume.
+#[must_use]
+pub fn is_volume(app: &App, name: &str) -> bool {
+    Lvols::of(app).volume_named(name).is_some()
 }
 
 /// Brings reports of volumes up to date, before devices are described: of `entry`, or of all.

@@ -1,5 +1,7 @@
 //! Methods that make and delete volumes, and change their names and sizes.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use lvol_core::{BlobId, Error};
@@ -12,6 +14,7 @@ use crate::app::App;
 use crate::bdev::lvol::owner::{NewVolume, Owned};
 use crate::bdev::lvol::shared::unique_id;
 use crate::bdev::lvol::stores::{LvolStore, Lvols, Volume};
+use crate::reactor::wait::Waiters;
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
@@ -191,12 +194,46 @@ struct Resize {
 
 async fn resize(app: &App, params: Option<Value>) -> RpcResult {
     let request: Resize = decode(params, decode_failed)?;
+    find_volume(&Lvols::of(app), &request.name)?;
+    resize_in_turn(app, &request.name, bytes_of(request.size_in_mib).map_err(late)?, true).await
+}
+
+/// Makes a volume at least so large.
+///
+/// # Errors
+/// As `bdev_lvol_resize`.
+pub async fn grow(app: &App, name: &str, bytes: u64) -> Result<(), RpcError> {
+    resize_in_turn(app, name, bytes, false).await.map(drop)
+}
+
+/// The volumes whose size is being changed, by the names of their devices.
+#[derive(Default)]
+struct Resizing {
+    names: RefCell<BTreeSet<String>>,
+    ended: Waiters,
+}
+
+/// One at a time for a volume: beside a larger one, what looked like growth would cut it down.
+async fn resize_in_turn(app: &App, name: &str, size_bytes: u64, may_shrink: bool) -> RpcResult {
+    let name = app.registry().find(name).ok_or_else(|| RpcError::errno(libc::ENODEV))?.bdev.info().name;
+    let resizing = app.module(Resizing::default);
+    resizing.ended.until(|| !resizing.names.borrow().contains(&name)).await;
+    resizing.names.borrow_mut().insert(name.clone());
+    let outcome = resize_now(app, &name, size_bytes, may_shrink).await;
+    resizing.names.borrow_mut().remove(&name);
+    resizing.ended.wake();
+    outcome
+}
+
+async fn resize_now(app: &App, name: &str, size_bytes: u64, may_shrink: bool) -> RpcResult {
     let lvols = Lvols::of(app);
-    let (store, volume) = find_volume(&lvols, &request.name)?;
-    let size_bytes = bytes_of(request.size_in_mib).map_err(late)?;
+    let (store, volume) = find_volume(&lvols, name)?;
     let bdev = volume.bdev().ok_or_else(|| RpcError::errno(libc::ENODEV))?;
     let clusters = size_bytes.div_ceil(store.shared.cluster_blocks * u64::from(store.shared.block_size));
     let shrinks = clusters < volume.report().info.num_clusters;
+    if shrinks && !may_shrink {
+        return Ok(json!(true));
+    }
     if shrinks && app.registry().is_open(&bdev.name) {
         // SPDK answers the same, but has cut the volume down by then.
         return Err(late(libc::EBUSY));

@@ -1,0 +1,92 @@
+//! What an address asks of its clients' TLS: pre-shared keys, certificates, or either, as QEMU and libnbd have them.
+//!
+//! *Invariants.* A client that names a known key has to have it; all others get the certificate, if there is one. Connections stay when
+//! the keys are read anew.
+
+use engine_tls::{Certificates, Key, Suite};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::app::App;
+use crate::keyring::parsed;
+use crate::rpc::RpcError;
+
+/// Bytes of each file.
+const FILE_BYTES_MAX: usize = 64 << 10;
+/// Bytes of a pre-shared key.
+const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=256;
+
+/// Names in the keyring.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// Lines of `user:hexadecimal key`.
+    psk: Option<String>,
+    /// PEM, as are the next two.
+    certificate: Option<String>,
+    key: Option<String>,
+    /// Who has to have issued the certificates of clients; without it they need none.
+    authorities: Option<String>,
+    /// Clients may do without TLS.
+    #[serde(default)]
+    optional: bool,
+}
+
+/// What the names stood for when they were read.
+pub struct Tls {
+    pub config: Config,
+    pub certificates: Option<Certificates>,
+    keys: Vec<Key>,
+}
+
+impl Tls {
+    /// Reads the keys; the error names the field.
+    pub fn load(app: &App, config: &Config) -> Result<Self, RpcError> {
+        let read =
+            |field, name| parsed(app, field, name, FILE_BYTES_MAX, |pem| Ok::<_, String>(Zeroizing::new(pem.to_vec())));
+        let certificates = match (&config.certificate, &config.key, &config.authorities) {
+            (Some(certificate), Some(key), authorities) => {
+                let authorities = authorities.as_ref().map(|name| read("authorities", name)).transpose()?;
+                let (chain, key) = (read("certificate", certificate)?, read("key", key)?);
+                let made = Certificates::new(&chain, &key, authorities.as_ref().map(|pem| &pem[..]));
+                Some(made.map_err(|error| RpcError::invalid_params(format!("tls: {error}")))?)
+            }
+            (None, None, None) if config.psk.is_some() => None,
+            _ => return Err(RpcError::invalid_params("tls: psk, certificate with key, or both are needed")),
+        };
+        let keys = config.psk.as_ref().map(|name| parsed(app, "psk", name, FILE_BYTES_MAX, parse_keys)).transpose()?;
+        Ok(Self { config: config.clone(), certificates, keys: keys.unwrap_or_default() })
+    }
+
+    /// Whether nothing is told to a client without TLS.
+    pub fn is_required(&self) -> bool {
+        !self.config.optional
+    }
+
+    /// The key of the first of a client's identities that has one.
+    pub fn key_of(&self, identities: &[Vec<u8>]) -> Option<Key> {
+        identities.iter().find_map(|identity| self.keys.iter().find(|key| key.identity == *identity)).cloned()
+    }
+}
+
+/// Reads what `psktool` writes. No error repeats any part of it.
+pub fn parse_keys(text: &[u8]) -> Result<Vec<Key>, String> {
+    let key = |line: &[u8]| {
+        let (user, digits) = line.split_at(line.iter().rposition(|byte| *byte == b':').filter(|at| *at > 0)?);
+        let (pairs, []) = digits[1..].as_chunks::<2>() else { return None };
+        let mut secret = Zeroizing::new(Vec::with_capacity(pairs.len()));
+        for [high, low] in pairs {
+            secret.push((char::from(*high).to_digit(16)? << 4 | char::from(*low).to_digit(16)?) as u8);
+        }
+        // The file cannot name a hash, and for such keys TLS 1.3 takes SHA-256.
+        KEY_BYTES.contains(&secret.len()).then(|| Key {
+            identity: user.to_vec(),
+            suite: Suite::Aes128GcmSha256,
+            secret,
+        })
+    };
+    let wrong = |number| format!("line {number}: user:key is allowed, with {KEY_BYTES:?} bytes in hexadecimal");
+    let lines = (1..).zip(text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii));
+    let keys = lines.filter(|(_, line)| !line.is_empty()).map(|(number, line)| key(line).ok_or_else(|| wrong(number)));
+    keys.collect::<Result<Vec<_>, _>>().and_then(|keys| if keys.is_empty() { Err(wrong(1)) } else { Ok(keys) })
+}
