@@ -152,6 +152,17 @@ impl Engine {
         self.rpc("bdev_lvol_create", volume).map(drop)
     }
 
+    /// Puts a key into a file of its folder, and that into its keyring; the file.
+    ///
+    /// # Errors
+    /// When the file cannot be written, or the name is taken.
+    pub fn add_key(&self, name: &str, key: &str) -> Result<PathBuf> {
+        let path = self.folder().join(name);
+        std::fs::write(&path, key)?;
+        std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+        self.rpc("keyring_file_add_key", json!({"name": name, "path": path})).map(|_| path)
+    }
+
     /// Exports a device as `nqn` on a port of 127.0.0.1, to any host; where.
     ///
     /// # Errors

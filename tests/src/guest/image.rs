@@ -30,6 +30,8 @@ const MODULES: &[&str] = &[
     "crc32c-intel",
     "loop",
     "ublk_drv",
+    "tls",
+    "aesni-intel",
 ];
 
 /// Host programs in every image.

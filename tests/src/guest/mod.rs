@@ -15,6 +15,7 @@ mod cpio;
 pub mod forward;
 pub mod image;
 mod kernel;
+pub mod newer;
 pub mod nvme;
 pub mod scenario;
 

@@ -1,0 +1,83 @@
+//! Programs of Debian 13 for the guest, because Debian 12 has no `tlshd` and an `nvme-cli` that knows no keys of TLS.
+//!
+//! Their packages come from the mirror that this machine has its own from, checked against Debian's keyring, by an `apt` whose lists
+//! and state are in a temporary folder. They are unpacked, never installed. The programs, their libraries and their loader become one
+//! archive in the cache, which a guest gets as a disk.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use super::image::{cached, output};
+
+const SUITE: &str = "trixie";
+const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+const LOADER: &str = "ld-linux-x86-64.so.2";
+/// Packages, and their programs.
+const PROGRAMS: [(&str, &str); 2] = [("ktls-utils", "tlshd"), ("nvme-cli", "nvme")];
+
+/// The archive, after making it if it is not cached. Unpacked at `/`, it has the programs in `/newer/bin`.
+///
+/// # Errors
+/// When the packages cannot be had.
+pub fn archive() -> Result<PathBuf> {
+    cached(&format!("{SUITE}-{}.tar", PROGRAMS.map(|(_, program)| program).join("-")), |target| {
+        let folder = tempfile::tempdir()?;
+        let (root, staged) = (folder.path().join("root"), folder.path().join("newer"));
+        for package in download(folder.path())? {
+            output(Command::new("dpkg-deb").arg("-x").args([&package, &root]))?;
+        }
+        for (_, program) in PROGRAMS {
+            stage(&root, program, &staged)?;
+        }
+        output(Command::new("tar").arg("-cf").arg(target).arg("-C").arg(folder.path()).arg("newer")).map(drop)
+    })
+}
+
+/// The files of the packages and of all that they depend on.
+fn download(folder: &Path) -> Result<Vec<PathBuf>> {
+    let own = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Label: Debian"];
+    let mirrors = output(Command::new("apt-get").args(own))?;
+    let mirror = mirrors.lines().next().context("no mirror of Debian is known; run `apt-get update`")?;
+    // The downloader gives up its rights.
+    fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
+    for partial in ["lists/partial", "archives/partial"] {
+        fs::create_dir_all(folder.join(partial))?;
+    }
+    fs::write(folder.join("sources.list"), format!("deb [arch=amd64 signed-by={KEYRING}] {mirror} {SUITE} main\n"))?;
+    fs::write(folder.join("status"), "")?;
+    let at = folder.display();
+    let settings = format!(
+        r#"Dir::Etc::SourceList "{at}/sources.list"; Dir::Etc::SourceParts "-"; Dir::State::Lists "{at}/lists";
+        Dir::State::Status "{at}/status"; Dir::State::Extended_States "{at}/states"; Dir::Cache "{at}"; Dir::Log "{at}";
+        Acquire::Languages "none"; APT::Install-Recommends "false"; APT::Update::Error-Mode "any"; Debug::NoLocking "true";
+#clear APT::Update::Post-Invoke;
+#clear APT::Update::Post-Invoke-Success;
+"#
+    );
+    fs::write(folder.join("apt.conf"), settings)?;
+    let apt =
+        |args: &[&str]| output(Command::new("apt-get").arg("-qq").arg("-c").arg(folder.join("apt.conf")).args(args));
+    apt(&["update"])?;
+    apt(&[&["install", "--download-only"], &PROGRAMS.map(|(package, _)| package)[..]].concat())?;
+    let files = fs::read_dir(folder.join("archives"))?.filter_map(|entry| Some(entry.ok()?.path()));
+    Ok(files.filter(|path| path.extension().is_some_and(|suffix| suffix == "deb")).collect())
+}
+
+/// Copies a program with what its loader would map, and writes the script that starts it so.
+fn stage(root: &Path, program: &str, staged: &Path) -> Result<()> {
+    let (libraries, file) = (root.join("usr/lib/x86_64-linux-gnu"), root.join("usr/sbin").join(program));
+    let loader = libraries.join(LOADER);
+    let listing = output(Command::new(&loader).arg("--library-path").arg(&libraries).arg("--list").arg(&file))?;
+    let mapped = listing.split_whitespace().map(Path::new).filter(|path| path.starts_with(&libraries));
+    fs::create_dir_all(staged.join("bin"))?;
+    for path in mapped.chain([file.as_path(), loader.as_path()]) {
+        fs::copy(path, staged.join(path.file_name().context("a file without a name")?))?;
+    }
+    let script = staged.join("bin").join(program);
+    fs::write(&script, format!("#!/bin/sh\nexec /newer/{LOADER} --library-path /newer /newer/{program} \"$@\"\n"))?;
+    Ok(fs::set_permissions(script, fs::Permissions::from_mode(0o755))?)
+}
