@@ -104,6 +104,9 @@ fuzz: ## every fuzzer for SECONDS (needs cargo-fuzz and a nightly toolchain)
 	cd spdk-engine/format && for target in super_block page image raid; do mkdir -p fuzz/corpus/$$target && \
 		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
 			-max_total_time=$(SECONDS) || exit 1; done
+	cd spdk-engine/auth && for target in keys identity chap hello records; do mkdir -p fuzz/corpus/$$target && \
+		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
+			-max_total_time=$(SECONDS) || exit 1; done
 
 bench: ## data-plane benchmark, against a stock SPDK when SPDK_DIR is set; report under target/bench (BENCH="--help" for options)
 	$(CARGO) build --release -p addax-engine -p addax-perf
