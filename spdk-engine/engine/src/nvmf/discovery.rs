@@ -6,6 +6,11 @@ use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog, ExtendedAttribute, exat
 
 use super::controller::Controller;
 
+/// Nothing is said where no TLS is needed. SPDK says "not required", which makes libnvme 1.3 ask for TLS, and fail without a key.
+fn with_security(entry: DiscoveryEntry, needs_tls: bool) -> DiscoveryEntry {
+    if needs_tls { entry.secured() } else { DiscoveryEntry { treq: 0, ..entry } }
+}
+
 /// The page for the host of `controller`; `extended` with admin labels.
 pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
     let target = &controller.target;
@@ -21,13 +26,13 @@ pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
             let depth = controller.options.max_aq_depth;
             let entry = DiscoveryEntry::tcp(subsystem.nqn(), listener.address.0, listener.port, depth);
             let needs_tls = listener.is_secure || subsystem.psk_of(controller.host()).is_some();
-            entries.push(if needs_tls { entry.secured() } else { entry });
+            entries.push(with_security(entry, needs_tls));
             labels.push(subsystem.config.admin_label.clone());
         }
     }
     for (port, referral) in (0..).zip(target.referrals()) {
         let entry = DiscoveryEntry::referral(&referral.subnqn, referral.address.0, port);
-        entries.push(if referral.secure_channel { entry.secured() } else { entry });
+        entries.push(with_security(entry, referral.secure_channel));
         labels.push(None);
     }
     let log = DiscoveryLog { genctr: target.generation(), entries };
