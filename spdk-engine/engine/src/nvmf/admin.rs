@@ -65,10 +65,7 @@ pub fn execute(controller: &Rc<Controller>, core: &Core, slot: u16) {
             }
             completion
         }
-        Err(status) => {
-            controller.errors.note(0, &sqe, status);
-            status.into()
-        }
+        Err(status) => controller.errors.note(0, &sqe, status).into(),
     };
     controller.conn().complete(core, slot, completion);
 }

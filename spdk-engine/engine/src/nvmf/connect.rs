@@ -198,6 +198,12 @@ impl Greeter {
                 unproven.iter().min_by_key(|c| c.gate.since).filter(|c| core.now() >= c.gate.since + MAKES_WAY_NS);
             oldest.ok_or(Status::CONNECT_CONTROLLER_BUSY)?.end(core, "it makes way, without a proof");
         }
+        let is_twin = |c: &Rc<Controller>| {
+            c.seat.borrow().is_some() && (c.hostid(), c.listen()) == (request.data.hostid, self.listen)
+        };
+        if target.restricts_hosts.get() && subsystem.controllers().iter().any(is_twin) {
+            return Err(Status::INTERNAL_ERROR.into());
+        }
         let cntlid = subsystem.next_cntlid().ok_or(Status::INTERNAL_ERROR)?;
         let is_let_in = !is_discovery && subsystem.keys_of(&request.host).and_then(|keys| keys.terms()).is_none();
         let seat = || target.seat(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY);

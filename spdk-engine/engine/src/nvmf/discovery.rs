@@ -3,8 +3,30 @@
 //! *Invariants.* A host sees only what it may connect to, and whether it needs TLS there. The page changes only together with its generation.
 
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog, ExtendedAttribute, exattype};
+use serde::Deserialize;
 
+use super::address::Address;
 use super::controller::Controller;
+
+/// What a listener must have in common with the one that a host asks by, to be shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Filter {
+    #[serde(alias = "match_any")]
+    Transport,
+    Address,
+    Svcid,
+}
+
+impl Filter {
+    fn passes(self, one: Address, other: Address) -> bool {
+        match self {
+            Self::Transport => true,
+            Self::Address => one.0.ip() == other.0.ip(),
+            Self::Svcid => one.0.port() == other.0.port(),
+        }
+    }
+}
 
 /// Nothing is said where no TLS is needed. SPDK says "not required", which makes libnvme 1.3 ask for TLS, and fail without a key.
 fn with_security(entry: DiscoveryEntry, needs_tls: bool) -> DiscoveryEntry {
@@ -21,6 +43,8 @@ pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
             continue;
         }
         let mut listeners = subsystem.listeners();
+        let filters = target.discovery_filters.borrow();
+        listeners.retain(|listener| filters.iter().all(|filter| filter.passes(listener.address, controller.listen())));
         listeners.reverse();
         for listener in listeners {
             let depth = controller.options.max_aq_depth;

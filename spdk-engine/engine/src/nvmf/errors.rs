@@ -3,6 +3,7 @@
 //! *Invariants.* It keeps the last [`ENTRIES`] failed commands and counts all. Only a failure takes its lock.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nvme_wire::command::opcode::io;
@@ -17,15 +18,20 @@ const NO_PARAMETER: u16 = 0xFFFF;
 
 /// The page; newest first.
 #[derive(Debug, Clone, Default)]
-pub struct ErrorLog(Arc<Mutex<VecDeque<ErrorEntry>>>);
+pub struct ErrorLog {
+    entries: Arc<Mutex<VecDeque<ErrorEntry>>>,
+    /// The host has enabled Advanced Command Retry.
+    pub delays_retries: Arc<AtomicBool>,
+}
 
 impl ErrorLog {
     fn entries(&self) -> MutexGuard<'_, VecDeque<ErrorEntry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A command of the queue `sqid` has failed.
-    pub fn note(&self, sqid: u16, sqe: &Sqe, status: Status) {
+    /// A command of the queue `sqid` has failed; what its host is told.
+    pub fn note(&self, sqid: u16, sqe: &Sqe, status: Status) -> Status {
+        let status = if self.delays_retries.load(Relaxed) && !status.dnr() { status.with_crd(1) } else { status };
         let has_lba = [io::READ, io::WRITE, io::COMPARE, io::VERIFY, io::WRITE_ZEROES, io::COPY].contains(&sqe.opcode);
         let mut entries = self.entries();
         let error_count = entries.front().map_or(1, |newest| newest.error_count + 1);
@@ -41,6 +47,7 @@ impl ErrorLog {
             trtype: trtype::TCP,
             ..ErrorEntry::default()
         });
+        status
     }
 
     /// Failures so far.

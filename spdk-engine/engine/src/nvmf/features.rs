@@ -4,9 +4,11 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use nvme_wire::admin::{GetFeatures, NSID_ALL, SetFeatures};
 use nvme_wire::features::{AsyncEventConfig, HOST_BEHAVIOR_SIZE, HOST_ID_EXTENDED, HostBehavior, NumberOfQueues, fid};
+use nvme_wire::log::encode_id_table;
 use nvme_wire::{Sqe, Status};
 
 use super::admin::Answer;
@@ -22,7 +24,6 @@ pub struct Features {
     error_recovery: Cell<u32>,
     write_atomicity: Cell<u32>,
     power: Cell<u32>,
-    acre: Cell<bool>,
     lbafee: Cell<bool>,
 }
 
@@ -39,10 +40,32 @@ impl Features {
             error_recovery: Cell::new(0),
             write_atomicity: Cell::new(0),
             power: Cell::new(0),
-            acre: Cell::new(false),
             lbafee: Cell::new(false),
         }
     }
+}
+
+/// The page of supported features, with the scope of each (Base 2.0, 5.16.1.18).
+pub fn effects() -> Vec<u8> {
+    const OF_NAMESPACE: u32 = 1 | 1 << 20;
+    const OF_CONTROLLER: u32 = 1 | 1 << 21;
+    let of_controller = [
+        fid::ARBITRATION,
+        fid::POWER_MANAGEMENT,
+        fid::TEMPERATURE_THRESHOLD,
+        fid::ERROR_RECOVERY,
+        fid::WRITE_CACHE,
+        fid::NUMBER_OF_QUEUES,
+        fid::INTERRUPT_COALESCING,
+        fid::INTERRUPT_VECTOR,
+        fid::WRITE_ATOMICITY,
+        fid::ASYNC_EVENT_CONFIG,
+        fid::KEEP_ALIVE_TIMER,
+        fid::HOST_BEHAVIOR,
+        fid::HOST_ID,
+    ];
+    let of_namespace = [fid::RESERVATION_MASK, fid::RESERVATION_PERSISTENCE].map(|id| (id, OF_NAMESPACE));
+    encode_id_table(of_controller.map(|id| (id, OF_CONTROLLER)).into_iter().chain(of_namespace)).to_vec()
 }
 
 /// Get Features.
@@ -66,7 +89,7 @@ pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answ
         fid::RESERVATION_MASK => keeper().map(|_| controller.inbox.borrow().masks.get(&nsid).copied().unwrap_or(0))?,
         fid::RESERVATION_PERSISTENCE => keeper()?.state().persists.into(),
         fid::HOST_BEHAVIOR => {
-            let (acre, lbafee) = (features.acre.get().into(), features.lbafee.get().into());
+            let (acre, lbafee) = (controller.errors.delays_retries.load(Relaxed).into(), features.lbafee.get().into());
             let behavior = HostBehavior { acre, lbafee, ..HostBehavior::default() };
             return Ok(Answer::Data(behavior.encode().to_vec(), Completion::dw0(0)));
         }
@@ -117,7 +140,7 @@ pub fn set(
         fid::ASYNC_EVENT_CONFIG => controller.events.set_config(AsyncEventConfig(value)),
         fid::KEEP_ALIVE_TIMER if value == 0 && !controller.is_discovery() => return Err(Status::KEEP_ALIVE_INVALID),
         fid::KEEP_ALIVE_TIMER => controller.set_keep_alive(core, value),
-        fid::HOST_BEHAVIOR => set_behavior(features, data)?,
+        fid::HOST_BEHAVIOR => set_behavior(controller, data)?,
         fid::HOST_ID => return Err(Status::COMMAND_SEQUENCE_ERROR),
         _ => return Err(Status::INVALID_FIELD),
     }
@@ -153,7 +176,7 @@ fn set_queues(controller: &Controller, value: u32) -> Result<Answer, Status> {
     Ok(Answer::Done(Completion::dw0(granted.raw())))
 }
 
-fn set_behavior(features: &Features, data: &[u8]) -> Result<(), Status> {
+fn set_behavior(controller: &Controller, data: &[u8]) -> Result<(), Status> {
     if data.len() < HOST_BEHAVIOR_SIZE {
         return Err(Status::INVALID_FIELD);
     }
@@ -161,7 +184,7 @@ fn set_behavior(features: &Features, data: &[u8]) -> Result<(), Status> {
     if behavior.acre > 1 || behavior.lbafee > 1 {
         return Err(Status::INVALID_FIELD);
     }
-    features.acre.set(behavior.acre == 1);
-    features.lbafee.set(behavior.lbafee == 1);
+    controller.errors.delays_retries.store(behavior.acre == 1, Relaxed);
+    controller.features.lbafee.set(behavior.lbafee == 1);
     Ok(())
 }

@@ -13,7 +13,7 @@ use nvme_wire::{SpacePadded, Status};
 
 use super::admin::Answer;
 use super::controller::Controller;
-use super::{discovery, identify};
+use super::{discovery, features, identify};
 
 /// Answers a Get Log Page; `room` is the host's buffer in bytes.
 pub fn answer(controller: &Controller, nsid: u32, page: &GetLogPage, room: usize) -> Result<Answer, Status> {
@@ -51,7 +51,8 @@ fn io_page(controller: &Controller, nsid: u32, page: &GetLogPage) -> Result<Vec<
         lid::CHANGED_NAMESPACES => changed_namespaces(&controller.events.take_changed()).to_vec(),
         lid::EFFECTS => EffectsLog::target(identify::optional_commands(controller)).encode().to_vec(),
         lid::ANA if controller.subsystem.config.ana_reporting => ana(controller, page.lsp & LSP_GROUPS_ONLY != 0),
-        lid::FEATURE_EFFECTS | lid::MI_EFFECTS => encode_id_table([]).to_vec(),
+        lid::FEATURE_EFFECTS => features::effects(),
+        lid::MI_EFFECTS => encode_id_table([]).to_vec(),
         _ => return Err(Status::INVALID_LOG_PAGE),
     })
 }

@@ -372,9 +372,7 @@ impl IoQueue {
         }
         self.running.set(self.running.get() - 1);
         self.count_completion();
-        if !status.is_success() {
-            self.failed(core, slot, status);
-        }
+        let status = if status.is_success() { status } else { self.failed(core, slot, status) };
         self.conn.complete(core, slot, status);
         if !self.settling.borrow().is_empty() {
             self.settle_slot(slot);
@@ -385,22 +383,22 @@ impl IoQueue {
     }
 
     #[cold]
-    fn failed(&self, core: &Core, slot: u16, status: IoStatus) {
-        self.errors.note(self.qid, self.conn.session().sqe(slot), status);
+    fn failed(&self, core: &Core, slot: u16, status: IoStatus) -> IoStatus {
         if status.is(Status::INTERNAL_PATH_ERROR) {
             // This engine is no longer the volume's. A host would use up its retries on answers; a connection that
             // ends makes it keep the command and look for the volume again.
             self.closing.set(true);
             self.conn.close(core);
-            self.withdraw(core, None, Status::CONTROLLER_PATHING_ERROR);
+            self.hurry(core);
         }
+        self.errors.note(self.qid, self.conn.session().sqe(slot), status)
     }
 
     /// Answers a command that never began.
     #[cold]
-    pub fn refuse(&self, core: &Core, slot: u16, status: IoStatus) {
+    pub fn refuse(&self, core: &Core, slot: u16, mut status: IoStatus) {
         if !status.is_success() {
-            self.errors.note(self.qid, self.conn.session().sqe(slot), status);
+            status = self.errors.note(self.qid, self.conn.session().sqe(slot), status);
         }
         let second = self.conn.session().take_second(slot);
         self.count_completion();

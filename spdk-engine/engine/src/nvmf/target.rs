@@ -78,6 +78,9 @@ pub struct Target {
     /// Connections without a controller and when they came, oldest first.
     unassociated: RefCell<BTreeMap<u64, (Nanos, Weak<Conn>)>>,
     pub limits: Cell<ConnectionLimits>,
+    /// `dup_host_policy` is `restrict_per_listener`.
+    pub restricts_hosts: Cell<bool>,
+    pub discovery_filters: RefCell<Vec<super::discovery::Filter>>,
     discovery_pace: Pace,
     /// Bounds what refused hosts write to the log.
     pub refusals: LogLimit,
@@ -132,6 +135,8 @@ impl Target {
             admin_qpairs: Cell::new(0),
             unassociated: RefCell::default(),
             limits: Cell::default(),
+            restricts_hosts: Cell::new(false),
+            discovery_filters: RefCell::default(),
             discovery_pace: Pace::default(),
             refusals: LogLimit::default(),
             dhchap: RefCell::default(),

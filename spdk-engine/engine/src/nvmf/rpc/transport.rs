@@ -5,6 +5,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::named_target;
+use crate::nvmf::discovery::Filter;
 use crate::nvmf::options::TransportOptions;
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
 use crate::rpc::{Methods, RpcError, When};
@@ -52,14 +53,19 @@ struct SetConfig {
     _admin_cmd_passthru: Option<Value>,
     #[serde(rename = "poll_groups_mask")]
     _poll_groups_mask: Option<String>,
-    #[serde(rename = "discovery_filter")]
-    _discovery_filter: Option<String>,
-    #[serde(rename = "discovery_filters")]
-    _discovery_filters: Option<Vec<String>>,
+    /// The older form: words between commas.
+    discovery_filter: Option<String>,
+    discovery_filters: Option<Vec<Filter>>,
     dhchap_digests: Option<Vec<Hash>>,
     dhchap_dhgroups: Option<Vec<Group>>,
-    #[serde(rename = "dup_host_policy")]
-    _dup_host_policy: Option<String>,
+    dup_host_policy: Option<DuplicateHosts>,
+}
+
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
+enum DuplicateHosts {
+    Allow,
+    RestrictPerListener,
 }
 
 pub fn register(methods: &mut Methods) {
@@ -94,6 +100,10 @@ pub fn register(methods: &mut Methods) {
         let value = params.clone().unwrap_or_else(|| json!({}));
         let config: SetConfig = decode(params, invalid_parameters)?;
         let target = named_target(&app, None)?;
+        let words = config.discovery_filter.iter().flat_map(|words| words.split(','));
+        let older: Vec<Filter> = serde_json::from_value(words.collect()).map_err(|_| invalid_parameters())?;
+        target.discovery_filters.replace(config.discovery_filters.unwrap_or(older));
+        target.restricts_hosts.set(config.dup_host_policy == Some(DuplicateHosts::RestrictPerListener));
         target.dhchap.replace(Algorithms {
             hashes: config.dhchap_digests.unwrap_or(Hash::ALL.into()),
             groups: config.dhchap_dhgroups.unwrap_or(Group::ALL.into()),

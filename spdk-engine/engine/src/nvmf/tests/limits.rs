@@ -1,9 +1,11 @@
 //! What one host, one listener and all strangers may have.
 
-use nvme_wire::admin::AdminCommand;
+use nvme_wire::admin::{AdminCommand, GetLogPage, SetFeatures};
 use nvme_wire::command::BlockRange;
+use nvme_wire::discovery::DiscoveryLog;
 use nvme_wire::fabrics::CNTLID_DYNAMIC;
-use nvme_wire::features::AsyncEvent;
+use nvme_wire::features::{AsyncEvent, fid};
+use nvme_wire::log::{id_table_entry, lid};
 use nvme_wire::property::{Configuration, offset};
 use nvme_wire::{DISCOVERY_NQN, IoCommand, Pdu, Sgl, Status};
 use serde_json::json;
@@ -77,4 +79,42 @@ fn a_discovery_controller_that_stays_hears_of_changes_however_it_is_paced() {
     let address = json!({ "trtype": "TCP", "traddr": "127.0.0.9", "trsvcid": "8009" });
     engine.ok("nvmf_discovery_add_referral", json!({ "address": address }));
     assert_eq!(AsyncEvent::from_dw0(admin.wait().unwrap().0.dw0.get()), AsyncEvent::DiscoveryChange);
+}
+
+fn page(admin: &mut Queue, lid: u8) -> Vec<u8> {
+    admin.admin(AdminCommand::GetLogPage(GetLogPage { lid, bytes: 4096, ..Default::default() }), 0, 4096).1
+}
+
+#[test]
+fn the_configuration_narrows_discovery_and_keeps_twins_out() {
+    let engine = open_to_all();
+    let mut elsewhere = engine.address();
+    elsewhere["traddr"] = json!("127.0.0.9");
+    engine.ok("nvmf_subsystem_add_listener", json!({ "nqn": SUBSYSTEM, "listen_address": elsewhere }));
+    for (config, shown) in [
+        (json!({ "discovery_filter": "match_any" }), 2),
+        (json!({ "discovery_filter": "transport,address" }), 1),
+        (json!({ "discovery_filters": ["svcid"], "dup_host_policy": "restrict_per_listener" }), 2),
+    ] {
+        engine.ok("nvmf_set_config", config);
+        assert_eq!(
+            DiscoveryLog::parse(&page(&mut discovery(&engine, 0), lid::DISCOVERY)).unwrap().entries.len(),
+            shown
+        );
+    }
+    let _first = Controller::connect_as(ONE, engine.addr, false, 0);
+    let connect = |addr| Queue::open(addr, false).connect_as(ONE, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).status();
+    assert_eq!(connect(engine.addr), Status::INTERNAL_ERROR);
+    assert_eq!(connect(([127, 0, 0, 9], engine.addr.port()).into()), Status::SUCCESS);
+}
+
+#[test]
+fn a_host_that_asks_for_it_is_told_to_wait_before_it_repeats_a_command() {
+    let engine = Engine::with_namespace();
+    let mut controller = Controller::connect(engine.addr);
+    assert_eq!(id_table_entry(&page(&mut controller.admin, lid::FEATURE_EFFECTS), fid::HOST_BEHAVIOR) & 1, 1);
+    let enable = AdminCommand::SetFeatures(SetFeatures { fid: fid::HOST_BEHAVIOR, ..Default::default() });
+    controller.admin.run(enable.to_sqe(0, 0, Sgl::transport(512)), &[&[1][..], &[0; 511]].concat());
+    let (cqe, _) = controller.io_queue(1).io(IoCommand::Compare(BlockRange::new(0, 1)), 512, &[1; 512]);
+    assert_eq!(cqe.status(), Status::COMPARE_FAILURE.with_crd(1));
 }
