@@ -6,6 +6,9 @@ SECONDS ?= 60
 DELTA_MIB ?= 10240
 CASES ?= 1000
 AT_ONCE ?= 3
+FUZZ_INPUTS ?= 5000000
+FUZZ_PDUS ?= 500000
+FUZZ_SEED ?= 0
 TARGET = $${CARGO_TARGET_DIR:-$(CURDIR)/target}
 # Tests are chosen by their names, out of the whole workspace: each other choice of packages has other features, and would build
 # all dependencies once more.
@@ -20,7 +23,7 @@ SIMULATIONS = planted seeds holds product store
 OTHERS = $(filter-out $(SIMULATIONS) runs instructions,$(call tests_of,control/* spdk-engine/* csi hugepages perf proto))
 
 .PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions \
-	simulations bench-control bench-attach bench-qos faults deaths coverage
+	simulations bench-control bench-attach bench-qos bench-attack fuzz-nvme faults deaths coverage
 
 help: ## this list
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | sort | expand -t 14
@@ -108,6 +111,10 @@ fuzz: ## every fuzzer for SECONDS (needs cargo-fuzz and a nightly toolchain)
 		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
 			-max_total_time=$(SECONDS) || exit 1; done
 
+fuzz-nvme: ## FUZZ_INPUTS mutated inputs for each parser of NVMe/TCP and FUZZ_PDUS for a live target, from FUZZ_SEED; on a stable toolchain
+	ADDAX_FUZZ_SEED=$(FUZZ_SEED) ADDAX_FUZZ_INPUTS=$(FUZZ_INPUTS) $(TEST) --test wire fuzzed:: -- --nocapture
+	ADDAX_FUZZ_SEED=$(FUZZ_SEED) ADDAX_FUZZ_PDUS=$(FUZZ_PDUS) $(TEST) --lib nvmf::tests::fuzz:: -- --nocapture
+
 bench: ## data-plane benchmark, against a stock SPDK when SPDK_DIR is set; report under target/bench (BENCH="--help" for options)
 	$(CARGO) build --release -p addax-engine -p addax-perf
 	$${CARGO_TARGET_DIR:-target}/release/addax-perf bench \
@@ -131,6 +138,9 @@ bench-attach: programs build ## from a volume's declaration, and from the loss o
 
 bench-qos: programs build ## what hosts get beside their limits; report under target/bench
 	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/qos
+
+bench-attack: programs build ## the share of its I/O that a host keeps under each attack; report under target/bench
+	ADDAX_BIN_DIR=$(TARGET)/release $(TARGET)/debug/attack
 
 faults: setup programs ## faults of managers and of the API server under load, with stops of a whole minute
 	ADDAX_FAULT_SECONDS=60 $(TEST) --test manager_faults -- --nocapture

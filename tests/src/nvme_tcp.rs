@@ -44,12 +44,10 @@ impl Namespace {
     /// When the target refuses or has no such namespace.
     pub fn connect(port: u16, nqn: &str, nsid: u32) -> Result<Self> {
         let mut admin = Queue::open(port).context("admin queue")?;
-        let cntlid = admin.connect(nqn, 0, CNTLID_DYNAMIC)?;
-        let enabled = u64::from(Configuration::enabled().raw());
-        admin.fabrics(&FabricsCommand::PropertySet { size: PropertySize::Four, offset: offset::CC, value: enabled })?;
-        admin.wait_ready()?;
+        let cntlid = admin.connect_as(HOST_NQN, nqn, 0, CNTLID_DYNAMIC)?;
+        admin.enable()?;
         let mut io = Queue::open(port).context("I/O queue")?;
-        io.connect(nqn, 1, cntlid)?;
+        io.connect_as(HOST_NQN, nqn, 1, cntlid)?;
         let identify = AdminCommand::Identify(Identify { cns: cns::NAMESPACE, ..Identify::default() });
         let mut data = vec![0; 4096];
         admin.exchange(identify.to_sqe(1, nsid, Sgl::transport(4096)), &[], &mut data)?;
@@ -154,13 +152,13 @@ fn pieces(first: u64, count: u64) -> impl Iterator<Item = (u64, u32)> {
 }
 
 #[derive(Debug)]
-struct Queue {
-    stream: TcpStream,
-    link: Link,
+pub(crate) struct Queue {
+    pub(crate) stream: TcpStream,
+    pub(crate) link: Link,
 }
 
 impl Queue {
-    fn open(port: u16) -> Result<Self> {
+    pub(crate) fn open(port: u16) -> Result<Self> {
         let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -178,9 +176,9 @@ impl Queue {
     }
 
     /// Connects the queue; gives the controller's id.
-    fn connect(&mut self, nqn: &str, qid: u16, cntlid: u16) -> Result<u16> {
+    pub(crate) fn connect_as(&mut self, host: &str, nqn: &str, qid: u16, cntlid: u16) -> Result<u16> {
         let text = |text: &str| NulPadded::new(text).map_err(|_| anyhow::anyhow!("{text} is too long"));
-        let data = ConnectData { hostid: [7; 16], cntlid, subnqn: text(nqn)?, hostnqn: text(HOST_NQN)? };
+        let data = ConnectData { hostid: [7; 16], cntlid, subnqn: text(nqn)?, hostnqn: text(host)? };
         let command = FabricsCommand::Connect(Connect { qid, sqsize: 31, ..Connect::default() });
         let sqe = command.to_sqe(1, Sgl::in_capsule(1024));
         self.send(&Pdu::CapsuleCmd(sqe), &data.encode())?;
@@ -192,7 +190,10 @@ impl Queue {
         self.exchange(command.to_sqe(1, Sgl::NONE), &[], &mut [])
     }
 
-    fn wait_ready(&mut self) -> Result<()> {
+    /// Enables the controller and waits until it is ready.
+    pub(crate) fn enable(&mut self) -> Result<()> {
+        let value = u64::from(Configuration::enabled().raw());
+        self.fabrics(&FabricsCommand::PropertySet { size: PropertySize::Four, offset: offset::CC, value })?;
         let get = FabricsCommand::PropertyGet { size: PropertySize::Four, offset: offset::CSTS };
         for _ in 0..1000 {
             if self.fabrics(&get)?.result() & 1 == 1 {
@@ -204,7 +205,7 @@ impl Queue {
     }
 
     /// Sends a command and its data, takes what comes back, and waits for its end.
-    fn exchange(&mut self, sqe: Sqe, data: &[u8], answer: &mut [u8]) -> Result<Cqe> {
+    pub(crate) fn exchange(&mut self, sqe: Sqe, data: &[u8], answer: &mut [u8]) -> Result<Cqe> {
         self.send(&Pdu::CapsuleCmd(sqe), &[])?;
         self.completion(data, answer)
     }
@@ -251,14 +252,14 @@ impl Queue {
         Ok(())
     }
 
-    fn send(&mut self, pdu: &Pdu, data: &[u8]) -> Result<()> {
+    pub(crate) fn send(&mut self, pdu: &Pdu, data: &[u8]) -> Result<()> {
         let mut bytes = self.link.encode(pdu, u32::try_from(data.len())?).to_vec();
         bytes.extend_from_slice(data);
         self.stream.write_all(&bytes)?;
         Ok(())
     }
 
-    fn receive(&mut self) -> Result<(Pdu, Vec<u8>)> {
+    pub(crate) fn receive(&mut self) -> Result<(Pdu, Vec<u8>)> {
         let mut bytes = Vec::new();
         let (pdu, layout): (Pdu, Layout) = loop {
             match self.link.decode(&bytes).map_err(|error| anyhow::anyhow!("{error:?}"))? {

@@ -1,0 +1,84 @@
+//! `make bench-attack`: the share of its I/O that a host keeps under each attack. Kept in `target/bench/attack.md`.
+//!
+//! One load runs throughout; spans without and with the attacker alternate, and each of the latter is set against its two neighbours.
+//! The attacker runs on the same machine, so what it costs itself counts against the engine too.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use e2e::attacks::{Attack, Attacker, NQN, Victim};
+use e2e::load::Load;
+use e2e::nvme_tcp::HOST_NQN;
+use e2e::programs::built;
+use serde_json::json;
+
+const SPAN: Duration = Duration::from_secs(2);
+const ROUNDS: usize = 5;
+/// For what an attacker has left behind.
+const SETTLE: Duration = Duration::from_millis(300);
+
+/// The host's I/Os per second while `meanwhile` runs.
+fn rate(victim: &Victim, meanwhile: impl FnOnce() -> Result<()>) -> Result<f64> {
+    let counted = || {
+        let stat = victim.engine.rpc("bdev_get_iostat", json!({"names": ["M"]}))?;
+        let ops = ["num_read_ops", "num_write_ops"].map(|name| stat["bdevs"][0][name].as_f64());
+        ops.into_iter().sum::<Option<f64>>().zip(stat["ticks"].as_f64()).context("no counters")
+    };
+    let (first, (), last) = (counted()?, meanwhile()?, counted()?);
+    Ok((last.0 - first.0) / (last.1 - first.1) * 1e9)
+}
+
+fn alone(victim: &Victim) -> Result<f64> {
+    std::thread::sleep(SETTLE);
+    rate(victim, || {
+        std::thread::sleep(SPAN);
+        Ok(())
+    })
+}
+
+/// The host's I/Os and the attacker's strikes per second.
+fn attacked(victim: &Victim, attack: Attack, per_second: u32) -> Result<(f64, f64)> {
+    let mut attacker = Attacker::new(victim, attack)?;
+    let began = Instant::now();
+    let ios = rate(victim, || {
+        for due in
+            (1..).map(|strike| began + Duration::from_secs(strike) / per_second).take_while(|_| began.elapsed() < SPAN)
+        {
+            attacker.strike()?;
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
+        }
+        Ok(())
+    })?;
+    Ok((ios, attacker.strikes as f64 / began.elapsed().as_secs_f64()))
+}
+
+fn main() -> Result<()> {
+    let mut text =
+        "| Attack | Strikes/s meant | made | Load | IOPS alone | Kept (median; goal 80 %) | Least |\n".to_owned();
+    text += "|---|---|---|---|---|---|---|\n";
+    for (attack, per_second) in Attack::ALL {
+        eprintln!("{attack:?}");
+        let victim = Victim::start()?;
+        // That one is after the large buffers.
+        let bs = if attack == Attack::R2tAbuse { "128k" } else { "4k" };
+        let args = ["--hostnqn", HOST_NQN, "--rw", "randrw", "--bs", bs, "--qd", "32", "--time", "10m"];
+        let load = Load::start(victim.address, NQN, &args)?;
+        std::thread::sleep(SPAN);
+        let (mut before, mut shares, mut made, mut sum) = (alone(&victim)?, Vec::new(), 0.0, 0.0);
+        for _ in 0..ROUNDS {
+            let ((ios, strikes), after) = (attacked(&victim, attack, per_second)?, alone(&victim)?);
+            shares.push(200.0 * ios / (before + after));
+            (before, made, sum) = (after, made + strikes, sum + after);
+        }
+        let done = load.stop()?;
+        ensure!(done.errors == 0 && done.reconnects == 0, "the host has met errors or lost its connection");
+        shares.sort_by(f64::total_cmp);
+        let (made, iops, median, least) = (made / ROUNDS as f64, sum / ROUNDS as f64, shares[ROUNDS / 2], shares[0]);
+        text += &format!(
+            "| {attack:?} | {per_second} | {made:.1} | randrw {bs} | {iops:.0} | {median:.0} % | {least:.0} % |\n"
+        );
+    }
+    println!("{text}");
+    std::fs::create_dir_all(built("bench", ""))?;
+    Ok(std::fs::write(built("bench", "attack.md"), text)?)
+}
