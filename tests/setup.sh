@@ -26,6 +26,7 @@ need ip iproute2
 need nsenter util-linux
 need faketime faketime
 need socat socat
+need keyctl keyutils
 # The guest's shell must not need libraries, so another build of the same program will not do.
 dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing busybox-static"

@@ -13,14 +13,14 @@ const HOST: &str = "nqn.2026-11.io.addax:host:guest";
 
 #[test]
 fn right_wrong_and_rotated_keys_with_both_identities() {
-    let guest = Guest::boot(GuestConfig::default().drive(newer::archive().unwrap())).unwrap();
+    let config = GuestConfig { extra_tools: vec!["keyctl".into()], ..GuestConfig::default() };
+    let guest = Guest::boot(config.drive(newer::archive().unwrap())).unwrap();
     let (engine, port) = (Engine::start(&["-m", "0x1"]).unwrap(), free_port().unwrap());
     let run = |script: &str| {
         let words = format!(
             "PATH=/newer/bin:$PATH at='-t tcp -a {HOST_ADDRESS} -s {port} -q {HOST}'
-            key() {{ nvme check-tls-key -n {HOST} -c {NQN} -d $(cat $1) --identity=$2 $3; }}
-            insert() {{ key $1 $2 >identity; key $1 $2 --insert; }}
-            forget() {{ nvme tls-key --revoke=\"$(cat identity)\"; }}
+            insert() {{ nvme check-tls-key -n {HOST} -c {NQN} -d $(cat $1) --identity=$2 --insert; }}
+            forget() {{ keyctl clear %:.nvme; }}
             connect() {{ nvme connect $at -n {NQN} --keep-alive-tmo=60 \"$@\"; }}
             disconnect() {{ nvme disconnect -n {NQN}; }}
             fails() {{ if \"$@\"; then return 1; fi; }}
