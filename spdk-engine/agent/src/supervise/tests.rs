@@ -35,13 +35,13 @@ async fn a_stock_data_plane_is_told_its_options_before_it_starts() {
                 calls,
                 [
                     "bdev_set_options {\"bdev_auto_examine\":false}",
-                    "bdev_nvme_set_options {\"bdev_retry_count\":0}",
+                    "bdev_nvme_set_options {\"bdev_retry_count\":0,\"dhchap_dhgroups\":[\"null\"]}",
                     "nvmf_set_max_subsystems {\"max_subsystems\":16384}",
                     start
                 ]
             ),
             // It leaves guests' devices alone by itself.
-            false => assert_eq!(calls, [start]),
+            false => assert_eq!(calls, ["bdev_nvme_set_options {\"dhchap_dhgroups\":[\"null\"]}", start]),
         }
     }
 }
