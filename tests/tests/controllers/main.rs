@@ -21,6 +21,7 @@ mod snapshots;
 mod upkeep;
 mod volumes;
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 
@@ -32,7 +33,15 @@ static CLUSTERS: [Mutex<Option<Cluster>>; 2] = [Mutex::new(None), Mutex::new(Non
 fn run(is_real: bool, scenario: fn(&mut Cluster)) {
     let mut place = CLUSTERS[usize::from(is_real)].lock().unwrap_or_else(PoisonError::into_inner);
     let mut cluster = place.take().unwrap_or_else(|| Cluster::start(is_real));
-    scenario(&mut cluster);
+    if let Err(failure) = catch_unwind(AssertUnwindSafe(|| scenario(&mut cluster))) {
+        // A scenario that fails once in many runs has to be understood from this.
+        for kind in ["volumes", "engines", "replicas", "nodes"] {
+            cluster.list(kind, &serde_json::json!({})).iter().for_each(|object| {
+                eprintln!("{kind}/{}: {} {}", cluster::name(object), object["spec"], object["status"]);
+            });
+        }
+        resume_unwind(failure);
+    }
     cluster.tidy();
     *place = Some(cluster);
 }
