@@ -131,7 +131,12 @@ fn what_is_kept_outside_holds_once_it_is_confirmed_and_in_the_next_process() {
         [(REGISTER, 0, [0, u64::MAX]), (ACQUIRE, EXCLUSIVE, [u64::MAX, 0])].into_iter().enumerate()
     {
         holder.send(sqe(opcode, cdw10), keys.map(u64::to_le_bytes).as_flattened());
-        let told = engine.ok("addax_wait_events", json!({ "after": after, "timeout_ms": 30_000 }));
+        let (send, told) = std::sync::mpsc::channel();
+        engine.on_control(move |app| {
+            let events = app.events().clone();
+            app.core().spawn(async move { send.send(events.wait(after as u64, 30_000).await).unwrap() });
+        });
+        let told = told.recv().unwrap();
         assert_eq!((&told["events"][0]["type"], &told["events"][0]["name"]), (&json!("reservations"), &json!("M0")));
         let confirm =
             |kept| engine.ok("addax_nvmf_confirm_reservations", json!({ "nqn": SUBSYSTEM, "nsid": 1, "kept": kept }));
