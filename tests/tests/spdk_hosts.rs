@@ -258,7 +258,9 @@ impl Target<'_> {
     fn current(&self, told: &Value) -> Vec<usize> {
         let paths =
             told["poll_groups"].as_array().unwrap().iter().flat_map(|group| group["io_paths"].as_array().unwrap());
-        let port = |path: &Value| self.ports.iter().position(|port| path["transport"]["trsvcid"] == port.to_string());
+        let port = |path: &Value| {
+            self.ports.iter().position(|port| path["transport"]["trsvcid"].as_str() == Some(&port.to_string()))
+        };
         paths.filter(|path| path["current"] == true).filter_map(port).collect()
     }
 }

@@ -165,7 +165,7 @@ enum Wake {
     Command(Option<Command>),
     Plane(bool),
     Changes,
-    Opened(Result<Opened, OpenFailure>),
+    Opened(Box<Result<Opened, OpenFailure>>),
     /// An opening has come further, which is to be told.
     Progress,
     Timer,
@@ -224,7 +224,7 @@ impl Owner {
                 }
                 Wake::Plane(true) => self.plane_changed(),
                 Wake::Changes => self.look(false).await,
-                Wake::Opened(result) => self.opened(result).await,
+                Wake::Opened(result) => self.opened(*result).await,
                 Wake::Progress | Wake::Timer => {}
             }
             self.advance().await;
@@ -244,9 +244,9 @@ impl Owner {
             };
             tokio::select! {
                 biased;
-                ended = task => Wake::Opened(ended.unwrap_or_else(|error| {
+                ended = task => Wake::Opened(Box::new(ended.unwrap_or_else(|error| {
                     Err(AgentError::Internal(format!("opening ended: {error}")).into())
-                })),
+                }))),
                 Ok(()) = progress.changed() => Wake::Progress,
             }
         };
