@@ -3,7 +3,7 @@
 //! *What it is.* Copy windows begin at least a *gap* apart. The gap is learned from how long host commands take:
 //! - of commands during which nothing was copied, the latency that one in a hundred exceeds is followed (reads and changes
 //!   apart): what hosts are used to;
-//! - each command that met a copy and took more than [`WORSE`] times that widens the gap by a quarter; any other narrows it
+//! - each command that met a copy and took more than [`WORSE_PERCENT`] of that widens the gap by a quarter; any other narrows it
 //!   so little that the two are in balance when one in two hundred is that slow.
 //!
 //! So the gap settles where the latency that one in a hundred exceeds is at most doubled. While hosts are silent there is no
@@ -20,8 +20,9 @@
 use crate::events::{Nanos, Op};
 
 const MS: Nanos = 1_000_000;
-/// How many times slower than usual a command has to be to count against the rebuild.
-const WORSE: Nanos = 2;
+/// How long a command has to take, in percent of the usual, to count against the rebuild. Less than the 200 that hosts are
+/// promised: the usual is learned between copies, and up to a fifth too high.
+const WORSE_PERCENT: Nanos = 150;
 /// The gap that the first slow command leads to; one below is none.
 const GAP_MIN: Nanos = MS / 10;
 /// The widest gap: with [`BUSY_WINDOW_BYTES`], 16 MiB/s.
@@ -154,7 +155,7 @@ impl Pace {
             }
         }
         let Some(usual) = usual.known() else { return };
-        if met && took > usual.saturating_mul(WORSE) {
+        if met && took > usual.saturating_mul(WORSE_PERCENT) / 100 {
             self.gap = (self.gap + self.gap / 4).clamp(GAP_MIN, GAP_MAX);
         } else {
             self.gap -= (self.gap / 800).max(1).min(self.gap);
@@ -276,10 +277,10 @@ mod tests {
     fn copies_that_hosts_notice_are_slowed_down_until_they_do_not() {
         let mut pace = Pace::new(true);
         // One window at a time is not noticed; two are.
-        run(&mut pace, MS, 5000 * MS, 400 * US, 300 * US);
-        let (windows, took) = run(&mut pace, 5000 * MS, 20_000 * MS, 400 * US, 300 * US);
+        run(&mut pace, MS, 5000 * MS, 400 * US, 150 * US);
+        let (windows, took) = run(&mut pace, 5000 * MS, 20_000 * MS, 400 * US, 150 * US);
         let p99 = exceeded_by_one_in_a_hundred(took);
-        assert!(p99 <= 2 * 440 * US, "{p99} with {windows} windows");
+        assert!(p99 <= 440 * US * 3 / 2, "{p99} with {windows} windows");
         assert!(windows > 8000, "one at a time is 10 000 windows: {windows}");
         assert_eq!(pace.window_bytes(25_000 * MS), BUSY_WINDOW_BYTES);
         // The host falls silent: all of it at once.
