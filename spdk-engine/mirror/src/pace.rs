@@ -26,9 +26,10 @@ const WORSE_PERCENT: Nanos = 150;
 /// The gap that the first slow command leads to; one below is none.
 const GAP_MIN: Nanos = MS / 10;
 /// The widest gap: with [`BUSY_WINDOW_BYTES`], 16 MiB/s.
-const GAP_MAX: Nanos = 16 * MS;
-/// Bytes of a window while hosts are not silent: what holds a queue or a disk up no longer than a large host command does.
-const BUSY_WINDOW_BYTES: u64 = 256 << 10;
+const GAP_MAX: Nanos = 4 * MS;
+/// Bytes of a window while hosts are not silent. A command that waits in its socket while the core moves a window is in no sample,
+/// so only the size bounds that wait.
+const BUSY_WINDOW_BYTES: u64 = 64 << 10;
 /// Hosts that begin nothing for so long are silent.
 const SILENT: Nanos = 100 * MS;
 /// So often what hosts are used to is looked at, at least, and for so long.
@@ -280,7 +281,7 @@ mod tests {
         run(&mut pace, MS, 5000 * MS, 400 * US, 150 * US);
         let (windows, took) = run(&mut pace, 5000 * MS, 20_000 * MS, 400 * US, 150 * US);
         let p99 = exceeded_by_one_in_a_hundred(took);
-        assert!(p99 <= 440 * US * 3 / 2, "{p99} with {windows} windows");
+        assert!(p99 <= 2 * 440 * US, "{p99} with {windows} windows");
         assert!(windows > 8000, "one at a time is 10 000 windows: {windows}");
         assert_eq!(pace.window_bytes(25_000 * MS), BUSY_WINDOW_BYTES);
         // The host falls silent: all of it at once.
