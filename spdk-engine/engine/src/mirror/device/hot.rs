@@ -86,15 +86,15 @@ impl Device {
         let (hosts, ports) = (self.hosts.borrow(), self.ports.borrow());
         let Some(host) = hosts.get(id.0 as usize) else { return };
         let op = leg_op(op);
-        let none = Bufs::new();
-        let data = if matches!(op, IoOp::Read | IoOp::Write { .. }) { &host.bufs } else { &none };
+        let has_data = matches!(op, IoOp::Read | IoOp::Write { .. });
         for (leg, io) in sent.ios() {
             let Some(port) = ports.get(leg.0 as usize).and_then(Option::as_ref) else {
                 self.refuse(core, (leg, io), LegError::Gone);
                 continue;
             };
+            let bufs = if has_data { share(&host.bufs) } else { Bufs::new() };
             let sink = Rc::clone(port) as Rc<dyn IoSink>;
-            port.chan.submit(core, Io::new(op, host.lba, host.blocks, share(data), sink, io.0));
+            port.chan.submit(core, Io::new(op, host.lba, host.blocks, bufs, sink, io.0));
         }
     }
 
