@@ -50,7 +50,7 @@ pub struct Config {
     pub rate: u32,
     /// How long a round's script is.
     pub round: Duration,
-    /// How long to begin new rounds.
+    /// How long to begin new rounds, after the two that every run has.
     pub time: Duration,
 }
 
@@ -177,7 +177,8 @@ impl<'a> Soak<'a> {
 
     fn rounds(&mut self) -> Result<()> {
         let began = Instant::now();
-        while self.outcome.rounds == 0 || began.elapsed() < self.config.time {
+        // Memory is compared between the first round and the last, so there are two however slow the machine is.
+        while self.outcome.rounds < 2 || began.elapsed() < self.config.time {
             let round = self.outcome.rounds;
             let mut random = Random::new(self.config.seed.wrapping_add(u64::from(round) << 32));
             self.tell(&format!("round {round}"));
