@@ -9,7 +9,8 @@
 //!
 //! *Invariants.* On a living node an engine's object outlives the engine. On a dead node the object goes at once: the
 //! next engine's epoch fences the old one, which can acknowledge nothing more. A replica that the record may name is
-//! taken out only if its own object says so: it has failed, or is being deleted, or is gone.
+//! taken out only if its own object says so: it has failed, or is being deleted, or is gone. One that is being deleted
+//! is never taken in, although a spec made by an older record may list it again: its data goes once it is out (rule 22).
 //!
 //! *When things fail.* A failed call is asked again when its delay is over; what the agent said stands in the status.
 
@@ -282,7 +283,7 @@ impl<'a> Pass<'a> {
             let call = AgentCall::RemoveReplica { volume: self.volume.to_owned(), replica: name.clone() };
             (name, call)
         });
-        let new = wanted.iter().filter(|(name, _)| !seen.replicas.contains_key(*name));
+        let new = wanted.iter().filter(|(name, _)| !seen.replicas.contains_key(*name) && !self.is_leaving(name));
         let additions = new.map(|(name, address)| {
             let call = AgentCall::AddReplica {
                 volume: self.volume.to_owned(),
@@ -306,7 +307,12 @@ impl<'a> Pass<'a> {
     /// Whether the replica's own object says that the volume does without it.
     fn is_given_up(&self, replica: &str) -> bool {
         let object = self.observed.replicas.get(replica);
-        object.is_none_or(|object| object.spec.failed_at.is_some() || object.is_deleting())
+        self.is_leaving(replica) || object.is_some_and(|object| object.spec.failed_at.is_some())
+    }
+
+    /// Whether the replica's data may go at any moment at which the record does not name it.
+    fn is_leaving(&self, replica: &str) -> bool {
+        self.observed.replicas.get(replica).is_none_or(Tabled::is_deleting)
     }
 }
 
@@ -417,6 +423,12 @@ mod tests {
         assert_eq!(calls(&plan(&leaving, "v-e", at(0))), std::slice::from_ref(&remove));
         let out = without_b(running(&[("a", MemberMode::InSync), ("b", MemberMode::Out)]));
         assert_eq!(calls(&plan(&out, "v-e", at(0))), [remove]);
+    }
+
+    #[test]
+    fn rule_22_a_member_that_has_left_to_be_deleted_does_not_join_again() {
+        let leaving = running(&[("a", MemberMode::InSync)]).with(replica("b", "v").on("n3", "d").deleting());
+        assert!(calls(&plan(&leaving, "v-e", at(0))).is_empty());
     }
 
     #[test]
