@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
-use nvme_auth::{Algorithms, MESSAGE_BYTES_MAX, Secret, Terms, host};
+use nvme_auth::{Algorithms, Concatenation, MESSAGE_BYTES_MAX, Secret, Terms, host};
 use nvme_wire::admin::{AdminCommand, GetLogPage};
 use nvme_wire::command::BlockRange;
 use nvme_wire::fabrics::{AuthTransfer, CNTLID_DYNAMIC, FabricsCommand};
@@ -135,6 +135,7 @@ fn prove(address: SocketAddr) -> Result<[Vec<u8>; 2]> {
         host_secret: Secret::parse(KEY.as_bytes())?,
         controller_secret: None,
         algorithms: Algorithms::default(),
+        concatenation: Concatenation::None,
     };
     let mut queue = Queue::open(address.port())?;
     queue.connect_as(KEYED, NQN, 0, CNTLID_DYNAMIC)?;

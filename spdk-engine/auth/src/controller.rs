@@ -3,7 +3,8 @@
 
 use crate::group::Exchange;
 use crate::message::{self, Message};
-use crate::{Agreement, Challenge, Failure, Hash, Prover, Terms};
+use crate::psk::Psk;
+use crate::{Agreement, Challenge, Concatenation, Failure, Hash, Prover, Terms};
 
 /// One transaction.
 pub struct Transaction {
@@ -12,6 +13,7 @@ pub struct Transaction {
     state: State,
     /// What the host is to fetch next.
     outbox: Option<Message>,
+    generated: Option<Psk>,
 }
 
 enum State {
@@ -30,7 +32,7 @@ impl Transaction {
     /// One that waits for the host's first message.
     #[must_use]
     pub fn new(terms: Terms) -> Self {
-        Self { terms, id: 0, state: State::New, outbox: None }
+        Self { terms, id: 0, state: State::New, outbox: None, generated: None }
     }
 
     /// Takes a message of the host.
@@ -60,19 +62,29 @@ impl Transaction {
         }
     }
 
-    fn next(&self, message: Message) -> Result<(State, Option<Message>), Failure> {
+    /// The key of TLS that it has generated, if it has ended well.
+    #[must_use]
+    pub fn generated(&self) -> Option<Psk> {
+        self.generated.clone().filter(|_| self.verdict() == Some(Ok(())))
+    }
+
+    /// What it goes by.
+    #[must_use]
+    pub fn terms(&self) -> &Terms {
+        &self.terms
+    }
+
+    fn next(&mut self, message: Message) -> Result<(State, Option<Message>), Failure> {
         match (&self.state, message) {
             _ if self.outbox.is_some() => Err(Failure::Message),
-            (State::New, Message::Negotiate { hashes, groups }) => {
-                let ours = &self.terms.algorithms;
-                let hash =
-                    *ours.hashes.iter().filter(|hash| hashes.contains(&(**hash as u8))).max().ok_or(Failure::Hash)?;
-                let group = *ours
-                    .groups
-                    .iter()
-                    .filter(|group| groups.contains(&(**group as u8)))
-                    .max()
-                    .ok_or(Failure::Group)?;
+            (State::New, Message::Negotiate { concatenation, hashes, groups }) => {
+                if ![Concatenation::None, self.terms.concatenation].contains(&concatenation) {
+                    return Err(Failure::Concatenation);
+                }
+                self.terms.concatenation = concatenation;
+                let hash = self.terms.hashes().find(|hash| hashes.contains(&(*hash as u8))).ok_or(Failure::Hash)?;
+                let group =
+                    self.terms.groups().filter(|group| groups.contains(&(*group as u8))).max().ok_or(Failure::Group)?;
                 let (challenge, exchange) = (Challenge::new(hash)?, Exchange::new(group)?);
                 let public = exchange.public()?;
                 let asked =
@@ -85,8 +97,11 @@ impl Transaction {
                 if challenge.as_ref().is_some_and(|theirs| theirs.value == ours.value) {
                     return Err(Failure::Payload);
                 }
-                let response =
-                    challenge.map(|theirs| agreement.respond(&self.terms, Prover::Controller, &theirs)).transpose()?;
+                self.generated = agreement.generate(&self.terms, ours, challenge.as_ref())?;
+                let response = challenge
+                    .filter(Challenge::wants_response)
+                    .map(|theirs| agreement.respond(&self.terms, Prover::Controller, &theirs))
+                    .transpose()?;
                 let state = if response.is_some() { State::Responded } else { State::Over(Ok(())) };
                 Ok((state, Some(Message::Success1 { hash_bytes: hash.bytes() as u8, response })))
             }

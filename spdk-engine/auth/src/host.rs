@@ -2,14 +2,15 @@
 
 use crate::group::Exchange;
 use crate::message::Message;
-use crate::{Agreement, Challenge, Failure, Prover, Terms};
+use crate::psk::Psk;
+use crate::{Agreement, Challenge, Concatenation, Failure, Prover, Terms};
 
 /// The first message of the transaction `id`.
 #[must_use]
 pub fn negotiate(terms: &Terms, id: u16) -> Vec<u8> {
-    let hashes = terms.algorithms.hashes.iter().map(|hash| *hash as u8).collect();
-    let groups = terms.algorithms.groups.iter().map(|group| *group as u8).collect();
-    Message::Negotiate { hashes, groups }.encode(id)
+    let hashes = terms.hashes().map(|hash| hash as u8).collect();
+    let groups = terms.groups().map(|group| group as u8).collect();
+    Message::Negotiate { concatenation: terms.concatenation, hashes, groups }.encode(id)
 }
 
 /// Answers the controller's challenge.
@@ -20,17 +21,25 @@ pub fn reply(terms: Terms, id: u16, received: &[u8]) -> Result<(Replied, Vec<u8>
     let Message::Challenge { hash, group, challenge: theirs, public } = Message::parse(received, id)? else {
         return Err(Failure::Message);
     };
-    let hash = *terms.algorithms.hashes.iter().find(|ours| **ours as u8 == hash).ok_or(Failure::Hash)?;
-    let group = *terms.algorithms.groups.iter().find(|ours| **ours as u8 == group).ok_or(Failure::Group)?;
+    let hash = terms.hashes().find(|ours| *ours as u8 == hash).ok_or(Failure::Hash)?;
+    let group = terms.groups().find(|ours| *ours as u8 == group).ok_or(Failure::Group)?;
     if theirs.value.len() != hash.bytes() {
         return Err(Failure::Payload);
     }
     let exchange = Exchange::new(group)?;
     let agreement = Agreement::new(id, hash, &exchange.shared(&public)?);
     let response = agreement.respond(&terms, Prover::Host, &theirs)?;
-    let challenge = terms.controller_secret.as_ref().map(|_| Challenge::new(hash)).transpose()?;
+    let challenge = match (&terms.controller_secret, terms.concatenation) {
+        (Some(_), _) => Some(Challenge::new(hash)?),
+        (None, Concatenation::None) => None,
+        (None, _) => Some(Challenge { sequence: 0, ..Challenge::new(hash)? }),
+    };
+    let generated = agreement.generate(&terms, &theirs, challenge.as_ref())?;
     let message = Message::Reply { response, challenge: challenge.clone(), public: exchange.public()? };
-    Ok((Replied { terms, agreement, challenge }, message.encode(id)))
+    Ok((
+        Replied { terms, agreement, challenge: challenge.filter(Challenge::wants_response), generated },
+        message.encode(id),
+    ))
 }
 
 /// Tells the controller why the host gives up.
@@ -45,18 +54,29 @@ pub struct Replied {
     terms: Terms,
     agreement: Agreement,
     challenge: Option<Challenge>,
+    generated: Option<Psk>,
+}
+
+/// A transaction that has ended well.
+#[derive(Debug)]
+pub struct Concluded {
+    /// The last message, if the controller was challenged.
+    pub last: Option<Vec<u8>>,
+    /// The key of TLS, if one was asked for.
+    pub generated: Option<Psk>,
 }
 
 impl Replied {
-    /// Takes the verdict. There is a last message if the controller was challenged.
+    /// Takes the verdict.
     ///
     /// # Errors
     /// The controller's refusal, or that it has not proven itself.
-    pub fn conclude(self, received: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
+    pub fn conclude(self, received: &[u8]) -> Result<Concluded, Failure> {
         let id = self.agreement.transaction;
         let Message::Success1 { response, .. } = Message::parse(received, id)? else { return Err(Failure::Message) };
-        let Some(challenge) = &self.challenge else { return Ok(None) };
-        self.agreement.check(&self.terms, Prover::Controller, challenge, &response.unwrap_or_default())?;
-        Ok(Some(Message::Success2.encode(id)))
+        if let Some(challenge) = &self.challenge {
+            self.agreement.check(&self.terms, Prover::Controller, challenge, &response.unwrap_or_default())?;
+        }
+        Ok(Concluded { last: self.challenge.map(|_| Message::Success2.encode(id)), generated: self.generated })
     }
 }

@@ -12,7 +12,7 @@
 //!
 //! *When things fail.* The first [`Failure`] ends a transaction.
 //!
-//! The keys of TLS are in [`psk`].
+//! The keys of TLS are in [`psk`]. A transaction can generate one: see [`Concatenation`].
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -30,6 +30,7 @@ use ring::{digest, hmac};
 use serde::{Deserialize, Serialize};
 
 pub use group::Group;
+use psk::Psk;
 pub use secret::{Secret, SecretError};
 
 /// Bytes that hold any message.
@@ -76,6 +77,19 @@ impl Default for Algorithms {
     }
 }
 
+/// Whether a transaction generates a key of TLS (secure channel concatenation, Base 2.1, 8.3.4.3), by its number on the wire. The number is
+/// signed in both responses, so that nobody between the ends can take the wish for encryption away.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Concatenation {
+    /// It does not.
+    #[default]
+    None = 0,
+    /// On a plain admin queue, for the connections that follow it.
+    New = 2,
+    /// On an admin queue that a generated key encrypts.
+    Replace = 3,
+}
+
 /// Between whom a transaction is, and by what.
 #[derive(Debug, Clone)]
 pub struct Terms {
@@ -89,6 +103,25 @@ pub struct Terms {
     pub controller_secret: Option<Secret>,
     /// Of this end.
     pub algorithms: Algorithms,
+    /// What a host asks for. A controller takes this, or none.
+    pub concatenation: Concatenation,
+}
+
+impl Terms {
+    /// The hashes that are of use, the best first. TLS has no suite for SHA-512, and only that for SHA-256 is mandatory.
+    fn hashes(&self) -> impl Iterator<Item = Hash> {
+        let best: &[Hash] = match self.concatenation {
+            Concatenation::None => &[Hash::Sha512, Hash::Sha384, Hash::Sha256],
+            _ => &[Hash::Sha256, Hash::Sha384],
+        };
+        best.iter().copied().filter(|hash| self.algorithms.hashes.contains(hash))
+    }
+
+    /// The groups that are of use. A key that is made without an exchange would be no secret.
+    fn groups(&self) -> impl Iterator<Item = Group> {
+        let is_of_use = |group: &Group| self.concatenation == Concatenation::None || *group != Group::Null;
+        self.algorithms.groups.iter().copied().filter(is_of_use)
+    }
 }
 
 /// Why a transaction has failed, by the number that explains it on the wire.
@@ -99,7 +132,7 @@ pub enum Failure {
     Failed = 1,
     #[error("DH-HMAC-CHAP is not offered")]
     Protocol = 2,
-    #[error("a secure channel is asked to follow")]
+    #[error("the secure channel that is asked for cannot follow on this queue")]
     Concatenation = 3,
     #[error("no hash function in common")]
     Hash = 4,
@@ -119,8 +152,12 @@ struct Challenge {
 }
 
 impl Challenge {
+    /// Sequence number 0 says that it is only for a generated key.
+    fn wants_response(&self) -> bool {
+        self.sequence != 0
+    }
+
     fn new(hash: Hash) -> Result<Self, Failure> {
-        // Sequence number 0 says that no answer is wanted.
         Ok(Self { value: random::<64>()?[..hash.bytes()].to_vec(), sequence: u32::from_le_bytes(random()?).max(1) })
     }
 }
@@ -162,6 +199,16 @@ impl Agreement {
         hmac::verify(&key, &text, response).map_err(|_| Failure::Failed)
     }
 
+    /// The key of TLS, if one is to follow, from the controller's challenge and the host's (Base 2.1, 8.3.4.5.9).
+    fn generate(&self, terms: &Terms, first: &Challenge, second: Option<&Challenge>) -> Result<Option<Psk>, Failure> {
+        if terms.concatenation == Concatenation::None {
+            return Ok(None);
+        }
+        let (session, second) = self.session.as_ref().zip(second).ok_or(Failure::Payload)?;
+        let key = hmac::sign(session, &[&first.value[..], &second.value].concat());
+        Ok(Some(Psk::generated(key.as_ref(), self.hash)))
+    }
+
     /// Key and text of a response (8.13.5.4 and 8.13.5.5).
     fn signed(&self, terms: &Terms, prover: Prover, challenge: &Challenge) -> Result<(hmac::Key, Vec<u8>), Failure> {
         let (secret, label, own, other) = match prover {
@@ -172,8 +219,8 @@ impl Agreement {
         let mut text = augmented.as_ref().map_or(&challenge.value[..], AsRef::as_ref).to_vec();
         text.extend(challenge.sequence.to_le_bytes());
         text.extend(self.transaction.to_le_bytes());
-        // The first zero: no secure channel follows.
-        text.extend(format!("\0{label}{own}\0{other}").bytes());
+        text.push(terms.concatenation as u8);
+        text.extend(format!("{label}{own}\0{other}").bytes());
         Ok((secret.ok_or(Failure::Failed)?.key(own, self.hash), text))
     }
 }

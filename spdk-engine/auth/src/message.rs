@@ -1,6 +1,6 @@
 //! The messages on the wire (Base 2.0, 8.13.4 and 8.13.5). Only their shape is checked here; padding may follow them.
 
-use crate::{Challenge, Failure};
+use crate::{Challenge, Concatenation, Failure};
 
 /// Types of messages; the second is also the protocol's number.
 const COMMON: u8 = 0;
@@ -11,6 +11,7 @@ const LIST: usize = 30;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Message {
     Negotiate {
+        concatenation: Concatenation,
         hashes: Vec<u8>,
         groups: Vec<u8>,
     },
@@ -48,12 +49,18 @@ impl Message {
         match (kind, id) {
             (COMMON, 0xF0 | 0xF1) => Err(explained(second)),
             _ if transaction(bytes) != of => Err(Failure::Payload),
-            (COMMON, 0) if first != 0 => Err(Failure::Concatenation),
             (COMMON, 0) => {
+                let known = [Concatenation::None, Concatenation::New, Concatenation::Replace];
+                let concatenation =
+                    known.into_iter().find(|known| *known as u8 == first).ok_or(Failure::Concatenation)?;
                 let mut offers = rest.chunks_exact(4 + 2 * LIST).take(second.into());
                 let offer = offers.find(|offer| offer[0] == CHAP).ok_or(Failure::Protocol)?;
                 let list = |at: usize, count: u8| offer[at..at + LIST].get(..count.into()).ok_or(Failure::Payload);
-                Ok(Self::Negotiate { hashes: list(4, offer[2])?.into(), groups: list(4 + LIST, offer[3])?.into() })
+                Ok(Self::Negotiate {
+                    concatenation,
+                    hashes: list(4, offer[2])?.into(),
+                    groups: list(4 + LIST, offer[3])?.into(),
+                })
             }
             (CHAP, 1..=4) => Self::parse_chap(id, first, rest).ok_or(Failure::Payload),
             _ => Err(Failure::Message),
@@ -89,8 +96,8 @@ impl Message {
             [&head[..], &fields, &(public.len() as u16).to_le_bytes(), &sequence.to_le_bytes(), values, public].concat()
         };
         match self {
-            Self::Negotiate { hashes, groups } => {
-                let mut bytes = common(0, 0, 1);
+            Self::Negotiate { concatenation, hashes, groups } => {
+                let mut bytes = common(0, *concatenation as u8, 1);
                 bytes.extend([CHAP, 0, hashes.len().min(LIST) as u8, groups.len().min(LIST) as u8]);
                 bytes.extend([hashes, groups].into_iter().flat_map(|list| list.iter().chain(&[0; LIST]).take(LIST)));
                 bytes

@@ -4,6 +4,9 @@
 //! ```text
 //! configured key ── host's name ──▶ retained key ── identity ──▶ key of TLS
 //! identity:  NVMe0R<hash> <host> <subsystem>   or   NVMe1R<hash> <host> <subsystem> <digest of the retained key>
+//!
+//! generated key ── identity ──▶ key of TLS
+//! identity:  NVMe1G<hash> <host> <subsystem> <digest of the generated key>
 //! ```
 //!
 //! Both steps are HKDF, in one of two dialects: that of the specification, which SPDK and libnvme from 1.16 speak, and that of older
@@ -17,14 +20,22 @@ use zeroize::Zeroizing;
 use crate::Hash;
 use crate::secret::{SecretError, checked};
 
-/// A configured key.
+/// A configured key, or one that DH-HMAC-CHAP has generated.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Psk {
     /// As many as the hash has.
     bytes: Zeroizing<Vec<u8>>,
     hash: Hash,
-    /// Whether it is bound to the host's name before use.
-    is_bound: bool,
+    origin: Origin,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// Configured, and retained as it is.
+    Retained,
+    /// Configured, and bound to the host's name before use.
+    ToBind,
+    Generated,
 }
 
 /// Why a text is no key. No error repeats any part of it.
@@ -89,11 +100,15 @@ impl Psk {
             SecretError::Checksum => PskError::Checksum,
         })?;
         let hash = if bytes.len() == 32 { Hash::Sha256 } else { Hash::Sha384 };
-        Ok(Self { bytes, hash, is_bound: *digit != b'0' })
+        Ok(Self { bytes, hash, origin: if *digit == b'0' { Origin::Retained } else { Origin::ToBind } })
     }
 
-    /// What a host offers: an identity of version 0, which every target takes, unless the names are too long for one. None for a
-    /// host's name of more than 255 bytes.
+    pub(crate) fn generated(bytes: &[u8], hash: Hash) -> Self {
+        Self { bytes: bytes.to_vec().into(), hash, origin: Origin::Generated }
+    }
+
+    /// What a host offers: an identity of version 0, which every target takes, unless the names are too long for one or the key is a
+    /// generated one. None for a host's name of more than 255 bytes.
     #[must_use]
     pub fn offer(&self, hostnqn: &str, subnqn: &str) -> Option<TlsKey> {
         [0, 1].into_iter().find_map(|version| self.derive(hostnqn, subnqn, version, Dialect::Specified))
@@ -110,10 +125,14 @@ impl Psk {
     }
 
     fn derive(&self, hostnqn: &str, subnqn: &str, version: u8, dialect: Dialect) -> Option<TlsKey> {
-        let retained =
-            if self.is_bound { self.hkdf(&self.bytes, "HostNQN", hostnqn, dialect)? } else { self.bytes.clone() };
+        let (kind, retained) = match (self.origin, version, dialect) {
+            (Origin::Retained, ..) => ('R', self.bytes.clone()),
+            (Origin::ToBind, ..) => ('R', self.hkdf(&self.bytes, "HostNQN", hostnqn, dialect)?),
+            (Origin::Generated, 1, Dialect::Specified) => ('G', self.bytes.clone()),
+            (Origin::Generated, ..) => return None,
+        };
         let number = self.hash as u8;
-        let mut identity = format!("NVMe{version}R{number:02} {hostnqn} {subnqn}");
+        let mut identity = format!("NVMe{version}{kind}{number:02} {hostnqn} {subnqn}");
         let context = if version == 0 {
             identity.clone()
         } else {

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 use crate::Hash;
 
 /// A secret of a host or of a controller.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     bytes: Zeroizing<Vec<u8>>,
     /// By which it is bound to its owner's name.

@@ -21,21 +21,30 @@ fn terms(host: usize, controller: Option<usize>) -> Terms {
         host_secret: secret(host),
         controller_secret: controller.map(secret),
         algorithms: Algorithms { groups: vec![Group::Null], ..Algorithms::default() },
+        concatenation: Concatenation::None,
     }
 }
 
 /// What the host makes of a transaction, and whether the controller lets it in. `wire` has each message, by its number.
-fn run(host: Terms, controller: Terms, mut wire: impl FnMut(usize, Vec<u8>) -> Vec<u8>) -> (Result<(), Failure>, bool) {
+fn run(host: Terms, controller: Terms, wire: impl FnMut(usize, Vec<u8>) -> Vec<u8>) -> (Result<(), Failure>, bool) {
     let mut controller = Transaction::new(controller);
+    (converse(host, &mut controller, wire).map(drop), controller.verdict() == Some(Ok(())))
+}
+
+/// The key that the host has in the end.
+fn converse(
+    host: Terms,
+    controller: &mut Transaction,
+    mut wire: impl FnMut(usize, Vec<u8>) -> Vec<u8>,
+) -> Result<Option<Psk>, Failure> {
     controller.take(&wire(0, host::negotiate(&host, 7)));
-    let outcome = host::reply(host, 7, &wire(1, controller.give())).and_then(|(replied, reply)| {
-        controller.take(&wire(2, reply));
-        if let Some(last) = replied.conclude(&wire(3, controller.give()))? {
-            controller.take(&wire(4, last));
-        }
-        Ok(())
-    });
-    (outcome, controller.verdict() == Some(Ok(())))
+    let (replied, reply) = host::reply(host, 7, &wire(1, controller.give()))?;
+    controller.take(&wire(2, reply));
+    let concluded = replied.conclude(&wire(3, controller.give()))?;
+    if let Some(last) = concluded.last {
+        controller.take(&wire(4, last));
+    }
+    Ok(concluded.generated)
 }
 
 fn intact(_: usize, bytes: Vec<u8>) -> Vec<u8> {
@@ -82,6 +91,48 @@ fn recorded_responses_and_missing_ones_convince_nobody() {
             run(terms(0, Some(1)), terms(0, Some(1)), |n, bytes| if n == at { instead.clone() } else { bytes });
         assert!(host.is_err() && !admitted, "{at}");
     }
+}
+
+fn concatenating(concatenation: Concatenation, back: Option<usize>) -> Terms {
+    let algorithms = Algorithms { groups: vec![Group::Null, Group::Ffdhe2048], ..Algorithms::default() };
+    Terms { algorithms, concatenation, ..terms(0, back) }
+}
+
+#[test]
+fn both_ends_generate_the_same_key_and_never_one_twice() {
+    let mut keys = Vec::new();
+    for (how, back) in [(Concatenation::New, None), (Concatenation::New, Some(1)), (Concatenation::Replace, None)] {
+        let mut controller = Transaction::new(concatenating(how, Some(1)));
+        let key = converse(concatenating(how, back), &mut controller, intact).unwrap().unwrap();
+        assert_eq!(controller.generated(), Some(key.clone()));
+        assert!(key.offer("host", "subsystem").unwrap().identity.starts_with("NVMe1G01 host subsystem "));
+        assert!(!keys.contains(&key));
+        keys.push(key);
+    }
+}
+
+#[test]
+fn no_key_is_generated_unasked_unallowed_or_without_an_exchange() {
+    let [none, new, replace] =
+        [Concatenation::None, Concatenation::New, Concatenation::Replace].map(|how| concatenating(how, None));
+    let mut controller = Transaction::new(new.clone());
+    assert_eq!((converse(none.clone(), &mut controller, intact), controller.generated()), (Ok(None), None));
+    let only = |hashes, groups| Terms { algorithms: Algorithms { hashes, groups }, ..new.clone() };
+    for (controller, why) in [
+        (none, Failure::Concatenation),
+        (replace, Failure::Concatenation),
+        (only(Hash::ALL.into(), vec![Group::Null]), Failure::Group),
+        (only(vec![Hash::Sha512], Group::ALL.into()), Failure::Hash),
+    ] {
+        assert_eq!(run(new.clone(), controller, intact), (Err(why), false));
+    }
+    let stripped = |number, mut bytes: Vec<u8>| {
+        if number == 0 {
+            bytes[6] = 0;
+        }
+        bytes
+    };
+    assert_eq!(run(new.clone(), new, stripped), (Err(Failure::Failed), false));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use engine_tls::Suite;
 use nvme_auth::psk::{Psk, TlsKey};
-use nvme_auth::{Algorithms, Hash, Secret, Terms};
+use nvme_auth::{Algorithms, Concatenation, Hash, Secret, Terms};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
@@ -134,22 +134,35 @@ pub struct KeyNames {
 /// The keys between one host and one subsystem, at either end; its clones, which queues on all cores have, see every change.
 /// I/O never looks at them.
 #[derive(Debug, Clone, Default)]
-pub struct HostKeys(Arc<Mutex<InUse>>);
+pub struct HostKeys {
+    in_use: Arc<Mutex<InUse>>,
+    /// At a host: the key that was generated for the association that has this clone.
+    own: Option<Psk>,
+}
+
+/// Generated keys that a target keeps for one host: each of its controllers has one.
+const GENERATED_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 struct InUse {
     dhchap: (KeyNames, Option<Terms>),
     psk: Option<(String, Psk)>,
+    /// At a host: whether each association begins by generating a key.
+    concatenates: bool,
+    /// At a target: what proofs by the present keys have generated, the latest first.
+    generated: Vec<Psk>,
 }
 
 impl HostKeys {
     fn lock(&self) -> MutexGuard<'_, InUse> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.in_use.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the keys of DH-HMAC-CHAP; gives the former ones.
+    /// Replaces the keys of DH-HMAC-CHAP; gives the former ones. Keys that these have generated let nobody in any more.
     pub fn set(&self, names: KeyNames, terms: Option<Terms>) -> (KeyNames, Option<Terms>) {
-        std::mem::replace(&mut self.lock().dhchap, (names, terms))
+        let mut keys = self.lock();
+        keys.generated.clear();
+        std::mem::replace(&mut keys.dhchap, (names, terms))
     }
 
     /// What the host has to prove now, if anything.
@@ -164,7 +177,42 @@ impl HostKeys {
 
     /// What new connections are encrypted by, if they are.
     pub fn psk(&self) -> Option<Psk> {
-        self.lock().psk.as_ref().map(|(_, psk)| psk.clone())
+        self.own.clone().or_else(|| self.lock().psk.as_ref().map(|(_, psk)| psk.clone()))
+    }
+
+    /// Has each association of a host begin by generating its key of TLS.
+    pub fn set_concatenates(&self, concatenates: bool) {
+        self.lock().concatenates = concatenates;
+    }
+
+    /// Whether a host has yet to generate the key of its association.
+    pub fn is_to_generate(&self) -> bool {
+        self.own.is_none() && self.lock().concatenates
+    }
+
+    /// The same keys, for the association of a host that has generated this one.
+    #[must_use]
+    pub fn with_generated(&self, psk: Psk) -> Self {
+        Self { in_use: Arc::clone(&self.in_use), own: Some(psk) }
+    }
+
+    /// Whether these are the keys of such an association.
+    pub fn has_generated(&self) -> bool {
+        self.own.is_some()
+    }
+
+    /// Keeps at a target what a proof by this secret has generated, unless the host's secret is another one by now.
+    pub fn keep_generated(&self, psk: Psk, by: &Secret) {
+        let mut keys = self.lock();
+        if keys.dhchap.1.as_ref().is_some_and(|terms| terms.host_secret == *by) {
+            keys.generated.insert(0, psk);
+            keys.generated.truncate(GENERATED_MAX);
+        }
+    }
+
+    /// What a target takes in a handshake: the configured key, else those that were generated.
+    pub fn accepted(&self) -> Vec<Psk> {
+        self.psk().map_or_else(|| self.lock().generated.clone(), |psk| vec![psk])
     }
 
     /// `object` with the names of the keys of DH-HMAC-CHAP.
@@ -182,6 +230,9 @@ impl HostKeys {
     pub fn saved_in(&self, mut params: Value) -> Value {
         if let Some((name, _)) = &self.lock().psk {
             params["psk"] = json!(name);
+        }
+        if self.lock().concatenates {
+            params["addax_concatenate"] = json!(true);
         }
         self.named_in(params)
     }
@@ -245,6 +296,7 @@ pub fn dhchap_terms(
             host_secret: secret("dhchap_key", host)?,
             controller_secret: controller.map(|name| secret("dhchap_ctrlr_key", name)).transpose()?,
             algorithms,
+            concatenation: Concatenation::None,
         })),
     }
 }

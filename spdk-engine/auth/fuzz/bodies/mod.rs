@@ -6,7 +6,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use engine_tls::{Handshake, Key, Pipes, Session, Step, Suite};
 use nvme_auth::controller::Transaction;
 use nvme_auth::psk::{Psk, TlsKey, names};
-use nvme_auth::{Algorithms, Group, Hash, MESSAGE_BYTES_MAX, Secret, Terms, host};
+use nvme_auth::{Algorithms, Concatenation, Group, Hash, MESSAGE_BYTES_MAX, Secret, Terms, host};
 
 /// The seeds are recordings of two ends that had these, so that every seed is a replay.
 const SECRET: &[u8] = b"DHHC-1:01:YmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmLUSf1H:";
@@ -54,13 +54,14 @@ pub fn identity(bytes: &[u8]) -> bool {
     found != [0, 0]
 }
 
-/// With `0xDD` as the first byte both ends allow a DH group too, which takes a thousand times as long.
+/// With `0xDD` as the first byte both ends allow a DH group too, which takes a thousand times as long; with `0xDE` also a generated key.
 fn terms(first: u8) -> Terms {
     let secret = Secret::parse(SECRET).expect("a secret");
-    let groups = if first == 0xDD { vec![Group::Null, Group::Ffdhe2048] } else { vec![Group::Null] };
+    let groups = if matches!(first, 0xDD | 0xDE) { vec![Group::Null, Group::Ffdhe2048] } else { vec![Group::Null] };
     let algorithms = Algorithms { groups, ..Algorithms::default() };
     let (hostnqn, subnqn) = ("host".into(), "subsystem".into());
-    Terms { hostnqn, subnqn, host_secret: secret.clone(), controller_secret: Some(secret), algorithms }
+    let concatenation = if first == 0xDE { Concatenation::New } else { Concatenation::None };
+    Terms { hostnqn, subnqn, host_secret: secret.clone(), controller_secret: Some(secret), algorithms, concatenation }
 }
 
 /// A byte for [`terms`], then messages behind their lengths. Each end hears them in turn; an empty one has the controller speak.

@@ -41,6 +41,11 @@ pub fn register(m: &mut Methods) {
     m.add("addax_nvme_set_psk", When::Runtime, |app, p| async move {
         let SetPsk { name, psk } = decode(p, decode_failed)?;
         for params in attached(&app, &name)?.iter().map(|ctrl| &ctrl.params) {
+            if params.keys.is_to_generate() {
+                return Err(RpcError::invalid_params(format!(
+                    "name {name:?}: it generates its keys (addax_concatenate)"
+                )));
+            }
             params.keys.set_psk(keyring::psk(&app, (&params.hostnqn, &params.subnqn), psk.as_deref())?);
         }
         Ok(json!(true))
@@ -50,8 +55,14 @@ pub fn register(m: &mut Methods) {
 /// The keys that an attach names, between a host and a subsystem.
 pub fn of_attach(app: &App, request: &Attach, between: (&str, &str)) -> Result<HostKeys, RpcError> {
     let names = KeyNames { dhchap_key: request.dhchap_key.clone(), dhchap_ctrlr_key: request.dhchap_ctrlr_key.clone() };
+    if request.addax_concatenate && (request.dhchap_key.is_none() || request.psk.is_some()) {
+        return Err(RpcError::invalid_params(
+            "addax_concatenate true: allowed only with a dhchap_key, and without a psk",
+        ));
+    }
     let (keys, terms) = (HostKeys::default(), terms(app, between, &names)?);
     keys.set(names, terms);
+    keys.set_concatenates(request.addax_concatenate);
     keys.set_psk(keyring::psk(app, between, request.psk.as_deref())?);
     Ok(keys)
 }

@@ -183,7 +183,7 @@ impl Timeouts {
     }
 }
 
-/// Parameters of `bdev_nvme_attach_controller`, with ours: `addax_no_replay`.
+/// Parameters of `bdev_nvme_attach_controller`, with ours: `addax_no_replay`, `addax_concatenate`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Attach {
@@ -229,6 +229,9 @@ pub struct Attach {
     /// asked for by a reset.
     #[serde(default)]
     pub addax_no_replay: bool,
+    /// Encrypt by a key that DH-HMAC-CHAP generates for each association.
+    #[serde(default)]
+    pub addax_concatenate: bool,
 }
 
 fn connect_timeout_us() -> u64 {

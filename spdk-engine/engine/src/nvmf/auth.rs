@@ -1,7 +1,7 @@
 //! DH-HMAC-CHAP at the target: a [`Gate`] before every queue.
 //!
 //! *Invariants.* A queue of a host that has a key executes nothing before the host has proven itself on that very queue, within
-//! [`PROOF_NS`]. New keys count for the next transaction: hosts that were let in stay, and their I/O goes on while they prove
+//! [`PROOF_NS`], or in a handshake by a key that a proof has generated. New keys count for the next transaction: hosts that were let in stay, and their I/O goes on while they prove
 //! themselves anew. Key exchanges run beside the reactors, one at a time for each queue; under a name that has lately sent many
 //! messages and proven nothing they get little of a processor.
 //!
@@ -12,8 +12,8 @@ use std::collections::HashMap;
 use std::rc::Rc;
 
 use addax_hugepages::BufSlice;
-use nvme_auth::MESSAGE_BYTES_MAX;
 use nvme_auth::controller::Transaction;
+use nvme_auth::{Concatenation, MESSAGE_BYTES_MAX, Terms};
 use nvme_wire::command::opcode;
 use nvme_wire::fabrics::{AuthTransfer, FabricsCommand, fctype};
 use nvme_wire::{Sqe, Status};
@@ -43,12 +43,44 @@ enum State {
     Failed,
 }
 
+/// What a connection's channel means for its proof.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Passage {
+    /// A host that has a key proves itself, and nothing follows from that.
+    Usual,
+    /// A plain admin queue, whose proof can generate a key of TLS.
+    MayGenerate { must: bool },
+    /// It is encrypted by such a key.
+    Generated { is_admin: bool },
+}
+
+impl Passage {
+    /// Whether nothing is executed before a proof on this very queue.
+    pub fn needs_proof(self, keys: &HostKeys) -> bool {
+        !matches!(self, Self::Generated { .. }) && keys.terms().is_some()
+    }
+
+    /// Whether a proof counts only if it generates a key.
+    pub fn must_generate(self) -> bool {
+        self == Self::MayGenerate { must: true }
+    }
+
+    fn concatenation(self) -> Concatenation {
+        match self {
+            Self::MayGenerate { .. } => Concatenation::New,
+            Self::Generated { is_admin: true } => Concatenation::Replace,
+            Self::Usual | Self::Generated { is_admin: false } => Concatenation::None,
+        }
+    }
+}
+
 /// What stands between one connection and its queue; see the module.
 pub struct Gate {
     /// The time of its Connect.
     pub since: Nanos,
     conn: Rc<Conn>,
     keys: HostKeys,
+    passage: Passage,
     state: Cell<State>,
     transaction: RefCell<Option<Box<Transaction>>>,
     /// A message is being worked on.
@@ -57,12 +89,13 @@ pub struct Gate {
 
 impl Gate {
     /// The gate of a connection whose Connect is about to be answered.
-    pub fn new(core: &Core, conn: &Rc<Conn>, keys: HostKeys) -> Rc<Self> {
-        let state = Cell::new(if keys.terms().is_some() { State::Shut } else { State::Open });
+    pub fn new(core: &Core, conn: &Rc<Conn>, keys: HostKeys, passage: Passage) -> Rc<Self> {
+        let state = Cell::new(if passage.needs_proof(&keys) { State::Shut } else { State::Open });
         let gate = Rc::new(Self {
             since: core.now(),
             conn: Rc::clone(conn),
             keys,
+            passage,
             state,
             transaction: RefCell::default(),
             busy: Cell::new(false),
@@ -108,7 +141,13 @@ impl Gate {
             let status = stepped.as_ref().err().copied().unwrap_or(Status::SUCCESS);
             match stepped.map(|transaction| (transaction.verdict(), transaction)) {
                 Ok((None, transaction)) => *gate.transaction.borrow_mut() = Some(transaction),
-                Ok((Some(Ok(())), _)) if gate.is_open() || ready.await => {
+                Ok((Some(Ok(())), proof)) if gate.passage.must_generate() && proof.generated().is_none() => {
+                    gate.fail(&core, &"the listener demands a secure channel, and the host has not asked for one")
+                }
+                Ok((Some(Ok(())), proof)) if gate.is_open() || ready.await => {
+                    if let Some(psk) = proof.generated() {
+                        gate.keys.keep_generated(psk, &proof.terms().host_secret);
+                    }
                     gate.state.set(State::Open);
                     gate.names().and_then(|names| core.local(Doubts::default).0.borrow_mut().remove(&names));
                     gate.conn.session().set_stranger(false);
@@ -160,6 +199,7 @@ impl Gate {
             _ => return Err(Status::AUTHENTICATION_REQUIRED),
         };
         let terms = self.keys.terms().ok_or(Status::INVALID_OPCODE)?;
+        let terms = Terms { concatenation: self.passage.concatenation(), ..terms };
         let fits =
             |data: &&BufSlice| data.len() <= MESSAGE_BYTES_MAX && transfer == AuthTransfer::nvme(data.len() as u32);
         let data = session.data(slot).filter(fits).ok_or(Status::INVALID_FIELD)?;

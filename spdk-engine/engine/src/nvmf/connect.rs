@@ -19,6 +19,7 @@ use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectError, Con
 use nvme_wire::{Nqn, Sqe, Status};
 
 use super::address::Address;
+use super::auth::Passage;
 use super::conn::{Conn, Owner};
 use super::controller::{Association, Controller};
 use super::limits::DISCOVERY_MAX;
@@ -155,29 +156,28 @@ impl Greeter {
 
     async fn decide(&self, core: &Core, conn: &Rc<Conn>, slot: u16, request: &Request) -> Result<(), Completion> {
         let target = self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?;
-        let subsystem = admit(&target, self.listen, &self.channel.borrow(), request)?;
+        let admitted = || admit(&target, self.listen, &self.channel.borrow(), request);
+        let Admitted { subsystem, needs_proof, .. } = admitted()?;
         if request.command.qid == 0 {
             // A name alone must not end or hold up the sessions of a host that has a key: that follows its proof.
-            if subsystem.keys_of(&request.host).and_then(|keys| keys.terms()).is_none() {
+            if !needs_proof {
                 settle_older(core, &subsystem, &request.host, request.data.hostid).await?;
             }
             // Things may have changed meanwhile.
-            let subsystem = admit(&target, self.listen, &self.channel.borrow(), request)?;
-            return self.connect_admin(core, &target, &subsystem, conn, slot, request);
+            return self.connect_admin(core, &target, &admitted()?, conn, slot, request);
         }
         let duplicate = |c: Rc<Controller>| c.has_qid(request.command.qid);
         if subsystem.controller(request.data.cntlid).is_some_and(duplicate) {
             core.sleep(DUPLICATE_RETRY_NS).await;
         }
-        let subsystem = admit(&target, self.listen, &self.channel.borrow(), request)?;
-        self.connect_io(core, &target, &subsystem, conn, slot, request)
+        self.connect_io(core, &target, &admitted()?, conn, slot, request)
     }
 
     fn connect_admin(
         &self,
         core: &Core,
         target: &Rc<Target>,
-        subsystem: &Rc<Subsystem>,
+        Admitted { subsystem, passage, needs_proof }: &Admitted,
         conn: &Rc<Conn>,
         slot: u16,
         request: &Request,
@@ -205,7 +205,7 @@ impl Greeter {
             return Err(Status::INTERNAL_ERROR.into());
         }
         let cntlid = subsystem.next_cntlid().ok_or(Status::INTERNAL_ERROR)?;
-        let is_let_in = !is_discovery && subsystem.keys_of(&request.host).and_then(|keys| keys.terms()).is_none();
+        let is_let_in = !is_discovery && !needs_proof;
         let seat = || target.seat(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY);
         let seat = is_let_in.then(seat).transpose()?;
         let listener = subsystem.listener(self.listen);
@@ -218,6 +218,7 @@ impl Greeter {
             listen: self.listen,
             ana,
             kato_ms: request.command.kato_ms,
+            passage: *passage,
         };
         let (of, with) = (Rc::clone(target), Rc::clone(subsystem));
         let controller = Controller::new(core, of, with, options, association, Rc::clone(conn));
@@ -227,7 +228,7 @@ impl Greeter {
         target.count_admin_queue();
         let auth_required = !controller.gate.is_open();
         conn.set_owner(controller);
-        let dw0 = ConnectResponse { cntlid, auth_required, ..Default::default() }.dw0();
+        let dw0 = ConnectResponse { cntlid, auth_required, secure_channel_required: passage.must_generate() }.dw0();
         let flow_control = !request.command.disables_flow_control();
         conn.session().complete_connect(slot, true, request.command.sqsize, flow_control, dw0);
         conn.queue_flush(core);
@@ -242,7 +243,7 @@ impl Greeter {
         &self,
         core: &Core,
         target: &Rc<Target>,
-        subsystem: &Rc<Subsystem>,
+        Admitted { subsystem, passage, .. }: &Admitted,
         conn: &Rc<Conn>,
         slot: u16,
         request: &Request,
@@ -280,6 +281,7 @@ impl Greeter {
             subsystem: subsystem.id,
             host: uuid::Uuid::from_bytes(controller.hostid()),
             keys,
+            passage: *passage,
             namespaces: subsystem.namespace_uses(),
             ana: subsystem.config.ana_reporting.then(|| Arc::clone(controller.ana())),
             stream,
@@ -363,19 +365,26 @@ fn host_name(field: &[u8]) -> Option<Rc<str>> {
     std::str::from_utf8(&field[..end]).ok().map(Into::into)
 }
 
+/// A Connect that may go on.
+struct Admitted {
+    subsystem: Rc<Subsystem>,
+    passage: Passage,
+    needs_proof: bool,
+}
+
 /// The subsystem that the host asks for, if it may have it.
-fn admit(target: &Target, listen: Address, channel: &Channel, request: &Request) -> Result<Rc<Subsystem>, Completion> {
+fn admit(target: &Target, listen: Address, channel: &Channel, request: &Request) -> Result<Admitted, Completion> {
     let subsystem = target.subsystem(request.subnqn.as_str()).filter(|s| !s.is_deleting());
     let subsystem = subsystem.ok_or(invalid(ConnectError::SUBNQN))?;
     // The discovery subsystem answers on every listener of the target.
     let listens = subsystem.is_discovery() || subsystem.listener(listen).is_some();
-    if !subsystem.allows(&request.host) || !listens || !channel.is_for(&request.host, &subsystem, listen) {
-        return Err(Status::CONNECT_INVALID_HOST.into());
-    }
+    let passage = channel.passage(&request.host, &subsystem, listen, request.command.qid == 0);
+    let passage = passage.filter(|_| subsystem.allows(&request.host) && listens).ok_or(Status::CONNECT_INVALID_HOST)?;
     if subsystem.has_moved_away() {
         return Err(Status::CONNECT_CONTROLLER_BUSY.into());
     }
-    Ok(subsystem)
+    let needs_proof = passage.needs_proof(&subsystem.keys_of(&request.host).unwrap_or_default());
+    Ok(Admitted { subsystem, passage, needs_proof })
 }
 
 fn check_sqsize(request: &Request, depth: u16) -> Result<(), Completion> {

@@ -20,7 +20,7 @@ use nvme_wire::property::{Capabilities, Configuration, ControllerStatus, Shutdow
 use super::address::Address;
 use super::admin;
 use super::ana::AnaStates;
-use super::auth::Gate;
+use super::auth::{Gate, Passage};
 use super::conn::{Conn, Owner};
 use super::errors::ErrorLog;
 use super::events::Events;
@@ -52,6 +52,7 @@ pub struct Association {
     pub listen: Address,
     pub ana: Arc<AnaStates>,
     pub kato_ms: u32,
+    pub passage: Passage,
 }
 
 /// A controller; see the module.
@@ -114,7 +115,7 @@ impl Controller {
             account: sibling.map(|sibling| sibling.account.clone()).unwrap_or_default(),
             errors: ErrorLog::default(),
             seat: RefCell::default(),
-            gate: Gate::new(core, &conn, subsystem.keys_of(&association.host).unwrap_or_default()),
+            gate: Gate::new(core, &conn, subsystem.keys_of(&association.host).unwrap_or_default(), association.passage),
             features: Features::new(association.hostid),
             events,
             target,

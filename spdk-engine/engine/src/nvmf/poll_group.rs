@@ -22,7 +22,7 @@ use nvme_wire::{Sqe, Status};
 use uuid::Uuid;
 
 use super::ana::AnaStates;
-use super::auth::Gate;
+use super::auth::{Gate, Passage};
 use super::conn::{Conn, Owner};
 use super::errors::ErrorLog;
 use super::queues::{self, QueueKey};
@@ -58,6 +58,7 @@ pub struct Adoption {
     pub key: QueueKey,
     pub subsystem: u64,
     pub keys: HostKeys,
+    pub passage: Passage,
     pub host: Uuid,
     pub namespaces: Vec<NamespaceUse>,
     pub ana: Option<Arc<AnaStates>>,
@@ -162,7 +163,7 @@ pub fn adopt(core: &Core, adoption: Adoption) {
         qid: adoption.qid,
         errors: adoption.errors,
         host: adoption.host,
-        gate: Gate::new(core, &conn, adoption.keys),
+        gate: Gate::new(core, &conn, adoption.keys, adoption.passage),
         conn: Rc::clone(&conn),
         table,
         ana: adoption.ana,

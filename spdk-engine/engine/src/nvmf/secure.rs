@@ -5,6 +5,9 @@
 //! nothing else. A plain connection is for hosts without such a key, at listeners without `secure_channel`. Queues that are connected
 //! stay when keys change. Handshakes are within the bounds of connections without a controller.
 //!
+//! A host that has only a key of DH-HMAC-CHAP can generate keys of TLS by its proof on a plain admin queue, which it then leaves. For that
+//! alone it gets one at a listener with `secure_channel`. A handshake by a generated key stands for the proof.
+//!
 //! *When things fail.* A host that is not on a subsystem's list is denied access, so that it learns what a refused Connect would tell it.
 
 use std::io;
@@ -14,6 +17,7 @@ use engine_tls::{FIRST_BYTE, Key};
 use nvme_auth::psk::{Psk, names};
 
 use super::address::Address;
+use super::auth::Passage;
 use super::subsystem::Subsystem;
 use super::target::Target;
 use crate::keyring::tls_key;
@@ -66,22 +70,31 @@ fn choose(target: &Target, identities: &[Vec<u8>]) -> Option<(Vec<Key>, Channel)
         let Some((host, subnqn)) = names(identity) else { continue };
         let Some(subsystem) = target.subsystem(subnqn).filter(|subsystem| !subsystem.is_deleting()) else { continue };
         is_denied |= !subsystem.allows(host);
-        let Some(psk) = subsystem.psk_of(host) else { continue };
-        let keys: Vec<Key> = psk.candidates(identity).into_iter().map(tls_key).collect();
-        if !keys.is_empty() {
-            return Some((keys, Channel::Secure { host: host.to_owned(), subsystem: subsystem.id, psk }));
+        for psk in subsystem.keys_of(host).unwrap_or_default().accepted() {
+            let keys: Vec<Key> = psk.candidates(identity).into_iter().map(tls_key).collect();
+            if !keys.is_empty() {
+                return Some((keys, Channel::Secure { host: host.to_owned(), subsystem: subsystem.id, psk }));
+            }
         }
     }
     (!is_denied).then(Default::default)
 }
 
 impl Channel {
-    /// Whether `host` may connect to `subsystem` over this channel, which came by `listen`.
+    /// How `host` may connect a queue to `subsystem` over this channel, which came by `listen`; `None` if not at all.
     #[must_use]
-    pub fn is_for(&self, host: &str, subsystem: &Subsystem, listen: Address) -> bool {
-        match subsystem.psk_of(host) {
-            Some(psk) => *self == Self::Secure { host: host.to_owned(), subsystem: subsystem.id, psk },
-            None => *self == Self::Plain && !subsystem.listener(listen).is_some_and(|listener| listener.is_secure),
+    pub fn passage(&self, host: &str, subsystem: &Subsystem, listen: Address, is_admin: bool) -> Option<Passage> {
+        let keys = subsystem.keys_of(host).unwrap_or_default();
+        let (is_configured, has_secret) = (keys.psk().is_some(), keys.terms().is_some());
+        let is_demanded = subsystem.listener(listen).is_some_and(|listener| listener.is_secure);
+        match self {
+            Self::Secure { host: proven, subsystem: to, psk } => {
+                let holds = proven == host && *to == subsystem.id && keys.accepted().contains(psk);
+                holds.then_some(if is_configured { Passage::Usual } else { Passage::Generated { is_admin } })
+            }
+            Self::Plain if is_configured => None,
+            Self::Plain if is_admin && has_secret => Some(Passage::MayGenerate { must: is_demanded }),
+            Self::Plain => (!is_demanded).then_some(Passage::Usual),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 
 use addax_hugepages::Buf;
+use nvme_auth::psk::Psk;
 use nvme_auth::{MESSAGE_BYTES_MAX, Terms, host};
 use nvme_wire::Sgl;
 use nvme_wire::fabrics::{AuthTransfer, FabricsCommand};
@@ -36,8 +37,8 @@ pub(super) async fn secure(
 }
 
 impl Admin<'_> {
-    /// Proves the host, and has the controller prove itself if the terms ask for that.
-    pub(super) async fn authenticate(&self, terms: Terms, id: u16) -> Result<(), HostError> {
+    /// Proves the host, and has the controller prove itself if the terms ask for that. Gives the key of TLS that they ask for.
+    pub(super) async fn authenticate(&self, terms: Terms, id: u16) -> Result<Option<Psk>, HostError> {
         let outcome = self.transact(terms, id).await;
         if let Err(HostError::Authentication(why)) = outcome {
             // A courtesy: the queue is closed anyway.
@@ -46,17 +47,18 @@ impl Admin<'_> {
         outcome
     }
 
-    async fn transact(&self, terms: Terms, id: u16) -> Result<(), HostError> {
+    async fn transact(&self, terms: Terms, id: u16) -> Result<Option<Psk>, HostError> {
         self.send(host::negotiate(&terms, id)).await?;
         let challenge = self.receive().await?;
         let reply =
             self.core.timeout(self.limit_ns, worker::KEYS.run(move || host::reply(terms, id, &challenge))).await;
         let (replied, reply) = reply.flatten().ok_or(HostError::Deadline { what: "key exchange" })??;
         self.send(reply).await?;
-        match replied.conclude(&self.receive().await?)? {
-            Some(last) => self.send(last).await,
-            None => Ok(()),
+        let concluded = replied.conclude(&self.receive().await?)?;
+        if let Some(last) = concluded.last {
+            self.send(last).await?;
         }
+        Ok(concluded.generated)
     }
 
     async fn send(&self, message: Vec<u8>) -> Result<(), HostError> {

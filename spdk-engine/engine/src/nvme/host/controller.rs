@@ -4,6 +4,7 @@
 //! Identify → features (queues, events, keep-alive). Then [`Controller::watch`] starts keep-alives and event requests,
 //! [`Controller::namespaces`] reads the namespaces, and [`Controller::queue`] describes an I/O queue, which
 //! [`open_queue`] connects on any core.
+//! A host that generates its key of TLS does so first, on a plain admin queue that it leaves again.
 //!
 //! *Invariants.* Every step has a deadline. Keep-alives go out at half the timeout agreed on, since the controller is
 //! free to count them late.
@@ -16,6 +17,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use addax_hugepages::Buf;
+use nvme_auth::psk::Psk;
+use nvme_auth::{Concatenation, Terms};
 use nvme_wire::admin::{AdminCommand, cns, csi};
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectResponse, FabricsCommand, PropertySize, cattr};
 use nvme_wire::features::AsyncEvent;
@@ -143,23 +146,15 @@ impl Controller {
     ///
     /// # Errors
     /// The first step that failed; see [`HostError`].
-    pub async fn connect(core: &Core, net: &dyn Net, params: ControllerParams) -> Result<Rc<Self>, HostError> {
-        let stream = secure(core, connect_socket(net, &params)?, &params).await?;
-        let queue = Params {
-            depth: ADMIN_ENTRIES - 1,
-            in_capsule: ADMIN_IN_CAPSULE_BYTES,
-            header_digest: params.header_digest,
-            data_digest: params.data_digest,
-        };
-        let conn = Conn::open(core, stream, queue, params.socket_ns).await?;
+    pub async fn connect(core: &Core, net: &dyn Net, mut params: ControllerParams) -> Result<Rc<Self>, HostError> {
+        if params.keys.is_to_generate() {
+            let (plain, Connected { generated, .. }) = open_admin_queue(core, net, &params).await?;
+            plain.close(core);
+            let refused = HostError::Refused { status: Status::AUTHENTICATION_REQUIRED, dw0: 0 };
+            params.keys = params.keys.with_generated(generated.ok_or(refused)?);
+        }
+        let (conn, Connected { cntlid, .. }) = open_admin_queue(core, net, &params).await?;
         let mut guard = Bringup { core, conn: Some(Rc::clone(&conn)) };
-        let connect = Connect {
-            sqsize: ADMIN_ENTRIES - 1,
-            cattr: flow_control(&params),
-            kato_ms: params.keep_alive_ms,
-            ..Connect::default()
-        };
-        let response = fabrics_connect(core, &conn, &params, connect, CNTLID_DYNAMIC).await?;
         let admin = Admin { core, conn: &conn, limit_ns: params.admin_ns };
         let capabilities = Capabilities::from_raw(admin.property(offset::CAP, PropertySize::Eight).await?);
         admin.enable(&capabilities).await?;
@@ -172,7 +167,7 @@ impl Controller {
         guard.conn = None;
         Ok(Rc::new(Self {
             conn,
-            cntlid: response.cntlid,
+            cntlid,
             version,
             capabilities,
             data,
@@ -231,7 +226,7 @@ impl Controller {
         self.authenticating.set(true);
         let outcome = self.admin(core).authenticate(terms, 0).await;
         self.authenticating.set(false);
-        outcome
+        outcome.map(drop)
     }
 
     /// Whether [`Self::authenticate`] runs.
@@ -445,6 +440,37 @@ pub async fn open_queue(core: &Core, stream: Box<dyn Stream>, spec: &QueueSpec) 
     Ok(conn)
 }
 
+async fn open_admin_queue(
+    core: &Core,
+    net: &dyn Net,
+    params: &ControllerParams,
+) -> Result<(Rc<Conn>, Connected), HostError> {
+    let stream = secure(core, connect_socket(net, params)?, params).await?;
+    let queue = Params {
+        depth: ADMIN_ENTRIES - 1,
+        in_capsule: ADMIN_IN_CAPSULE_BYTES,
+        header_digest: params.header_digest,
+        data_digest: params.data_digest,
+    };
+    let conn = Conn::open(core, stream, queue, params.socket_ns).await?;
+    let mut guard = Bringup { core, conn: Some(Rc::clone(&conn)) };
+    let connect = Connect {
+        sqsize: ADMIN_ENTRIES - 1,
+        cattr: flow_control(params),
+        kato_ms: params.keep_alive_ms,
+        ..Connect::default()
+    };
+    let connected = fabrics_connect(core, &conn, params, connect, CNTLID_DYNAMIC).await?;
+    guard.conn = None;
+    Ok((conn, connected))
+}
+
+/// What came of a Connect and its proof.
+struct Connected {
+    cntlid: u16,
+    generated: Option<Psk>,
+}
+
 fn flow_control(params: &ControllerParams) -> u8 {
     if params.disable_sq_flow_control { cattr::DISABLE_FLOW_CONTROL } else { 0 }
 }
@@ -464,7 +490,7 @@ async fn fabrics_connect(
     params: &ControllerParams,
     connect: Connect,
     cntlid: u16,
-) -> Result<ConnectResponse, HostError> {
+) -> Result<Connected, HostError> {
     let data = ConnectData {
         hostid: params.hostid,
         cntlid,
@@ -478,15 +504,16 @@ async fn fabrics_connect(
         return Err(HostError::Refused { status: cqe.status(), dw0: cqe.dw0.get() });
     }
     let response = ConnectResponse::from_dw0(cqe.dw0.get());
-    let dhchap = params.keys.terms();
-    if (response.auth_required && dhchap.is_none()) || response.secure_channel_required {
+    let (dhchap, generates) = (params.keys.terms(), params.keys.is_to_generate());
+    if (response.auth_required && dhchap.is_none()) || (response.secure_channel_required && !generates) {
         return Err(HostError::Refused { status: Status::AUTHENTICATION_REQUIRED, dw0: 0 });
     }
-    // An impostor would simply not ask. Some controllers authenticate the admin queue alone.
-    let is_due =
-        |terms: &nvme_auth::Terms| response.auth_required || (terms.controller_secret.is_some() && connect.qid == 0);
-    if let Some(terms) = dhchap.filter(is_due) {
-        Admin { core, conn, limit_ns: params.admin_ns }.authenticate(terms, connect.qid).await?;
+    // An impostor would simply not ask. Some controllers authenticate the admin queue alone. A generated key stands for both proofs.
+    let insists = |terms: &Terms| terms.controller_secret.is_some() && connect.qid == 0 && !params.keys.has_generated();
+    let mut generated = None;
+    if let Some(terms) = dhchap.filter(|terms| response.auth_required || generates || insists(terms)) {
+        let terms = Terms { concatenation: if generates { Concatenation::New } else { Concatenation::None }, ..terms };
+        generated = Admin { core, conn, limit_ns: params.admin_ns }.authenticate(terms, connect.qid).await?;
     }
-    Ok(response)
+    Ok(Connected { cntlid: response.cntlid, generated })
 }

@@ -237,3 +237,45 @@ fn a_stream_gives_what_it_took_however_full_its_socket_is() {
         assert_eq!(far.recv(&mut [0]).unwrap(), 0);
     });
 }
+
+#[test]
+fn a_proof_generates_the_key_that_a_secure_listener_demands() {
+    engine(|engine| async move {
+        engine.serve(512).await;
+        let _files = engine.add_keys().await;
+        let concatenated =
+            |key, back: Option<&str>| json!({ "dhchap_key": key, "dhchap_ctrlr_key": back, "addax_concatenate": true });
+        assert!(!engine.attaches(json!({ "addax_concatenate": true })).await, "without a secret");
+        assert!(!engine.attaches(concatenated("chap", None)).await, "a target that has none");
+        let set = |key| {
+            engine.ok(
+                "nvmf_subsystem_set_keys",
+                json!({ "nqn": NQN, "host": HOST, "dhchap_key": key, "dhchap_ctrlr_key": "chap2" }),
+            )
+        };
+        set("chap").await;
+        engine.listener(false).await;
+        let secure = json!({ "nqn": NQN, "listen_address": engine.listen_address(), "secure_channel": true });
+        engine.ok("nvmf_subsystem_add_listener", secure).await;
+        for wrong in [json!({ "dhchap_key": "chap" }), concatenated("chap2", None), concatenated("chap", Some("chap"))]
+        {
+            assert!(!engine.attaches(wrong.clone()).await, "{wrong}");
+        }
+        for back in [None, Some("chap2")] {
+            engine.rpc("bdev_nvme_detach_controller", json!({ "name": "N" })).await.ok();
+            assert!(engine.attaches(concatenated("chap", back)).await, "{back:?}");
+            engine.on_channel("Nn1", |core, chan| exercise(core, chan, 512)).await;
+        }
+        assert!(engine.saved().contains(r#""addax_concatenate":true"#));
+
+        let generated =
+            Controllers::of(engine.app.core()).paths("N")[0].controller().unwrap().params().keys.psk().unwrap();
+        let key = || tls_key(generated.offer(HOST, NQN).unwrap());
+        engine.connect_by(key(), HOST, NQN).await.unwrap();
+        engine.ok("nvmf_subsystem_add_host", json!({ "nqn": NQN, "host": OTHER, "dhchap_key": "chap" })).await;
+        assert!(engine.connect_by(key(), OTHER, NQN).await.is_err(), "it stands for one host's proof");
+        set("chap2").await;
+        let socket = Socket::new(engine.app.core(), engine.app.net().connect(engine.params().address, None).unwrap());
+        assert!(tls::connect(socket, key()).await.is_err(), "it has outlived its secret");
+    });
+}
