@@ -8,6 +8,7 @@ CASES ?= 1000
 AT_ONCE ?= 3
 FUZZ_INPUTS ?= 5000000
 FUZZ_PDUS ?= 500000
+FUZZ_KEYS ?= 1000000
 FUZZ_SEED ?= 0
 TARGET = $${CARGO_TARGET_DIR:-$(CURDIR)/target}
 # Tests are chosen by their names, out of the whole workspace: each other choice of packages has other features, and would build
@@ -23,7 +24,7 @@ SIMULATIONS = planted seeds holds product store
 OTHERS = $(filter-out $(SIMULATIONS) runs instructions,$(call tests_of,control/* spdk-engine/* csi hugepages perf proto))
 
 .PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions \
-	simulations bench-control bench-attach bench-qos bench-attack fuzz-nvme faults deaths coverage
+	simulations bench-control bench-attach bench-qos bench-attack fuzz-nvme faults deaths coverage guest-latest
 
 help: ## this list
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | sort | expand -t 14
@@ -85,6 +86,9 @@ docs: ## the API documentation, under target/doc
 guest: setup programs ## the real-Linux-kernel tests alone
 	$(TEST) --test 'guest*' -- --test-threads=1
 
+guest-latest: setup programs build ## TLS and frontends on Debian's latest kernel, with what 6.12 cannot do
+	ADDAX_LATEST_KERNEL=1 ADDAX_BIN_DIR=$(TARGET)/release $(TEST) --test guest_tls --test guest_frontends -- --test-threads=1 --include-ignored
+
 k8s: setup programs ## the suites on a real kube-apiserver alone
 	$(TEST) --test 'k8s*' --test controllers -- --test-threads=1
 
@@ -111,9 +115,10 @@ fuzz: ## every fuzzer for SECONDS (needs cargo-fuzz and a nightly toolchain)
 		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
 			-max_total_time=$(SECONDS) || exit 1; done
 
-fuzz-nvme: ## FUZZ_INPUTS mutated inputs for each parser of NVMe/TCP and FUZZ_PDUS for a live target, from FUZZ_SEED; on a stable toolchain
+fuzz-nvme: ## FUZZ_INPUTS mutated inputs for each parser of NVMe/TCP, FUZZ_KEYS for those of keys and proofs, and FUZZ_PDUS for a live target, from FUZZ_SEED; on a stable toolchain
 	ADDAX_FUZZ_SEED=$(FUZZ_SEED) ADDAX_FUZZ_INPUTS=$(FUZZ_INPUTS) $(TEST) --test wire fuzzed:: -- --nocapture
 	ADDAX_FUZZ_SEED=$(FUZZ_SEED) ADDAX_FUZZ_PDUS=$(FUZZ_PDUS) $(TEST) --lib nvmf::tests::fuzz:: -- --nocapture
+	ADDAX_FUZZ_INPUTS=$(FUZZ_KEYS) $(TEST) --test fuzz -- --nocapture
 
 bench: ## data-plane benchmark, against a stock SPDK when SPDK_DIR is set; report under target/bench (BENCH="--help" for options)
 	$(CARGO) build --release -p addax-engine -p addax-perf

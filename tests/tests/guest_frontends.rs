@@ -440,3 +440,24 @@ fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
     served.rpc("ublk_destroy_target", Value::Null).unwrap();
     assert_eq!(guest.check("ls /dev/ublk*; dmesg | grep WARNING: || true", STEP).unwrap(), "/dev/ublk-control\n");
 }
+
+#[test]
+#[ignore = "needs a later kernel, and programs that are fast enough for a whole node under emulation; make guest-latest"]
+fn a_volume_is_a_ublk_disk_that_grows_and_outlives_its_engine() {
+    let folder = tempfile::tempdir().unwrap();
+    let strip = ["addax", "addax-engine"].map(|name| format!("strip -o {name} {}", program(name).unwrap().display()));
+    shell(folder.path(), &format!("{}; tar -cf programs addax addax-engine", strip.join("; ")));
+    let guest =
+        Guest::boot(GuestConfig { memory_mib: 2048, ..config() }.drive(folder.path().join("programs"))).unwrap();
+    let script = "set -ex; tar -xf /dev/vda -C /sbin; modprobe ublk_drv; export HOME=/root
+        addax up --nodes 1 --disk-size 512MiB >&2
+        addax volume create v --size 32MiB --replicas 1 >&2; addax volume set v --frontend ublk >&2
+        addax volume attach v --node node-1 | grep -q /dev/ublkb0
+        mkfs.ext4 -q /dev/ublkb0; mount -t ext4 /dev/ublkb0 /mnt; cp /sbin/fio /mnt; sync
+        kill -9 $(pidof addax-engine); cp /sbin/nvme /mnt; sync
+        addax volume expand v 64MiB >&2; blockdev --getsize64 /dev/ublkb0
+        dd if=/dev/zero of=/dev/ublkb0 oflag=direct bs=1M seek=63 count=1
+        echo 3 >/proc/sys/vm/drop_caches; cmp /sbin/fio /mnt/fio; cmp /sbin/nvme /mnt/nvme; umount /mnt
+        addax volume detach v >&2; [ ! -e /dev/ublkb0 ]";
+    assert_eq!(guest.check(script, STEP).unwrap(), format!("{}\n", 64 * MIB));
+}

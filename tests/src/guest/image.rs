@@ -240,7 +240,10 @@ fn add_modules<W: Write>(image: &mut cpio::Writer<W>, package: &Path, release: &
     // A small tree of its own, so that the guest's module index lists what the image has.
     let staging = tempfile::tempdir()?;
     let staged = staging.path().join(&root);
-    let chosen = module_closure(&fs::read_to_string(source.join("modules.dep"))?, MODULES)?;
+    let index = fs::read_to_string(source.join("modules.dep"))?;
+    // Later kernels have these built in.
+    let is_wanted = |name: &&str| !name.starts_with("crc32c") || index.contains(&format!("/{name}.ko"));
+    let chosen = module_closure(&index, &MODULES.iter().copied().filter(is_wanted).collect::<Vec<_>>())?;
     for module in &chosen {
         let target = staged.join(module);
         if let Some(parent) = target.parent() {

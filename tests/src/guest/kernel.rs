@@ -1,4 +1,5 @@
-//! The guest's kernel, 6.12 or later, since 6.1 is built without NVMe's authentication: Debian 12 has it beside its own.
+//! The guest's kernel, 6.12 or later, since 6.1 is built without NVMe's authentication: Debian 12 has it beside its own. With
+//! `$ADDAX_LATEST_KERNEL` it is the latest of Debian 13's backports.
 //!
 //! The package is downloaded and unpacked into the cache, never installed. A kernel already there is used without
 //! asking the package registry again, so tests run offline and the kernel changes only when the cache is emptied.
@@ -25,10 +26,15 @@ pub(super) struct Kernel {
 
 /// The kernel, after downloading it if it is not cached.
 pub(super) fn build() -> Result<Kernel> {
-    let package = cached("kernel-6.12", unpack_package)?;
+    let latest = std::env::var_os("ADDAX_LATEST_KERNEL").is_some();
+    let (name, unpack): (_, fn(&Path) -> _) =
+        if latest { ("kernel-latest", super::newer::unpack_latest_kernel) } else { ("kernel-6.12", unpack_package) };
+    let package = cached(name, |target| unpack(target).and_then(|()| index_modules(target)))?;
     let release = release(&package)?;
     let elf = cached(&format!("vmlinux-{release}"), |path| {
-        unpack_elf(&package.join("boot").join(format!("vmlinuz-{release}")), path)
+        let [earlier, later] =
+            [format!("boot/vmlinuz-{release}"), format!("lib/modules/{release}/vmlinuz")].map(|at| package.join(at));
+        unpack_elf(if earlier.exists() { &earlier } else { &later }, path)
     })?;
     Ok(Kernel { package, elf, release })
 }
@@ -51,7 +57,10 @@ fn unpack_package(target: &Path) -> Result<()> {
         .filter_map(|entry| Some(entry.ok()?.path()))
         .find(|path| path.extension().is_some_and(|suffix| suffix == "deb"))
         .with_context(|| format!("no package file after downloading {package}"))?;
-    output(Command::new("dpkg-deb").arg("-x").args([&archive, target]))?;
+    output(Command::new("dpkg-deb").arg("-x").args([&archive, target])).map(drop)
+}
+
+fn index_modules(target: &Path) -> Result<()> {
     if !target.join("lib").exists() {
         std::os::unix::fs::symlink("usr/lib", target.join("lib"))?;
     }
@@ -61,9 +70,8 @@ fn unpack_package(target: &Path) -> Result<()> {
 }
 
 fn release(package: &Path) -> Result<String> {
-    fs::read_dir(package.join("boot"))?
-        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-        .find_map(|name| name.strip_prefix("vmlinuz-").map(str::to_owned))
+    fs::read_dir(package.join("lib/modules"))?
+        .find_map(|entry| entry.ok()?.file_name().into_string().ok())
         .with_context(|| format!("no kernel in {}", package.display()))
 }
 

@@ -14,6 +14,7 @@ use anyhow::{Context, Result};
 use super::image::{cached, output};
 
 const SUITE: &str = "trixie";
+const BACKPORTS: &str = "trixie-backports";
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 const LOADER: &str = "ld-linux-x86-64.so.2";
 /// Packages, and their programs.
@@ -27,7 +28,7 @@ pub fn archive() -> Result<PathBuf> {
     cached(&format!("{SUITE}-{}.tar", PROGRAMS.map(|(_, program)| program).join("-")), |target| {
         let folder = tempfile::tempdir()?;
         let (root, staged) = (folder.path().join("root"), folder.path().join("newer"));
-        for package in download(folder.path())? {
+        for package in download(folder.path(), &[SUITE], &PROGRAMS.map(|(package, _)| package))? {
             output(Command::new("dpkg-deb").arg("-x").args([&package, &root]))?;
         }
         for (_, program) in PROGRAMS {
@@ -37,8 +38,19 @@ pub fn archive() -> Result<PathBuf> {
     })
 }
 
+/// Unpacks the latest kernel of the suite's backports.
+pub(super) fn unpack_latest_kernel(target: &Path) -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    for package in download(folder.path(), &[SUITE, BACKPORTS], &["-t", BACKPORTS, "linux-image-amd64"])? {
+        if package.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"linux-")) {
+            output(Command::new("dpkg-deb").arg("-x").args([&package, target]))?;
+        }
+    }
+    Ok(())
+}
+
 /// The files of the packages and of all that they depend on.
-fn download(folder: &Path) -> Result<Vec<PathBuf>> {
+fn download(folder: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<PathBuf>> {
     let own = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Label: Debian"];
     let mirrors = output(Command::new("apt-get").args(own))?;
     let mirror = mirrors.lines().next().context("no mirror of Debian is known; run `apt-get update`")?;
@@ -47,7 +59,8 @@ fn download(folder: &Path) -> Result<Vec<PathBuf>> {
     for partial in ["lists/partial", "archives/partial"] {
         fs::create_dir_all(folder.join(partial))?;
     }
-    fs::write(folder.join("sources.list"), format!("deb [arch=amd64 signed-by={KEYRING}] {mirror} {SUITE} main\n"))?;
+    let sources = suites.iter().map(|suite| format!("deb [arch=amd64 signed-by={KEYRING}] {mirror} {suite} main\n"));
+    fs::write(folder.join("sources.list"), sources.collect::<String>())?;
     fs::write(folder.join("status"), "")?;
     let at = folder.display();
     let settings = format!(
@@ -62,7 +75,7 @@ fn download(folder: &Path) -> Result<Vec<PathBuf>> {
     let apt =
         |args: &[&str]| output(Command::new("apt-get").arg("-qq").arg("-c").arg(folder.join("apt.conf")).args(args));
     apt(&["update"])?;
-    apt(&[&["install", "--download-only"], &PROGRAMS.map(|(package, _)| package)[..]].concat())?;
+    apt(&[&["install", "--download-only"], packages].concat())?;
     let files = fs::read_dir(folder.join("archives"))?.filter_map(|entry| Some(entry.ok()?.path()));
     Ok(files.filter(|path| path.extension().is_some_and(|suffix| suffix == "deb")).collect())
 }
