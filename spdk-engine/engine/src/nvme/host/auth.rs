@@ -69,8 +69,9 @@ impl Admin<'_> {
 
     async fn receive(&self) -> Result<Vec<u8>, HostError> {
         let sqe = FabricsCommand::AuthRecv(AuthTransfer::nvme(MESSAGE_BYTES_MAX as u32)).to_sqe(0, Sgl::NONE);
-        let room = Buf::alloc_unpooled(MESSAGE_BYTES_MAX).into_slice();
-        self.run("authentication receive", Command { sqe, data: Data::Receive(smallvec![room.clone()]) }).await?;
+        // Linux fills the room; SPDK sends the message alone.
+        let room = Buf::copy_of(&[0; MESSAGE_BYTES_MAX]).into_slice();
+        self.run("authentication receive", Command { sqe, data: Data::ReceiveUpTo(smallvec![room.clone()]) }).await?;
         Ok(room.to_vec())
     }
 }

@@ -14,6 +14,8 @@ pub enum Data {
     Send(Bufs),
     /// From the controller, straight into these buffers.
     Receive(Bufs),
+    /// Likewise, but the controller may send less than they hold.
+    ReceiveUpTo(Bufs),
 }
 
 impl Data {
@@ -22,7 +24,7 @@ impl Data {
     pub fn bufs(&self) -> &[BufSlice] {
         match self {
             Self::None => &[],
-            Self::Send(bufs) | Self::Receive(bufs) => bufs,
+            Self::Send(bufs) | Self::Receive(bufs) | Self::ReceiveUpTo(bufs) => bufs,
         }
     }
 

@@ -295,7 +295,7 @@ impl Qpair {
             let replace = |status: Status| Cqe { status_field: status.cqe_field().into(), ..cqe };
             if busy.corrupt {
                 cqe = replace(Status::TRANSIENT_TRANSPORT_ERROR);
-            } else if busy.moved < busy.len {
+            } else if busy.moved < busy.len && !matches!(busy.data, Data::ReceiveUpTo(_)) {
                 cqe = replace(Status::DATA_TRANSFER_ERROR);
             }
         }
@@ -304,7 +304,7 @@ impl Qpair {
 
     fn begin_data(&mut self, data: &C2hData, layout: &Layout) -> Result<Step, TermError> {
         let busy = self.slots.get(data.cid).ok_or(TermError::field(CCCID))?;
-        if !matches!(busy.data, Data::Receive(_)) {
+        if !matches!(busy.data, Data::Receive(_) | Data::ReceiveUpTo(_)) {
             return Err(TermError::field(CCCID));
         }
         if data.datao != busy.moved || data.datal > busy.len - busy.moved {

@@ -424,6 +424,16 @@ fn success_without_all_of_the_data_is_no_success() {
 }
 
 #[test]
+fn a_message_may_be_shorter_than_its_room() {
+    let (mut qpair, link) = opened(false);
+    let sqe = IoCommand::Read(range(0, 1024)).to_sqe(0, 1, Sgl::NONE);
+    qpair.submit(Command { sqe, data: Data::ReceiveUpTo(bufs(&[0; 1024])) }, 1, Nanos::MAX).unwrap();
+    let cid = sent_cid(&mut qpair, &link[0]);
+    let half = Pdu::C2hData(C2hData { cid, datao: 0, datal: 512, last: true, success: true });
+    assert_eq!(give(&mut qpair, &pdu(&link[0], half, &[1; 512]), 100)[0].cqe.status(), Status::SUCCESS);
+}
+
+#[test]
 fn a_wrong_data_digest_fails_its_command_only() {
     let (mut qpair, link) = opened(true);
     read(&mut qpair, 512, 9);
