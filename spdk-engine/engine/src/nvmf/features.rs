@@ -80,7 +80,7 @@ pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answ
         fid::POWER_MANAGEMENT => features.power.get(),
         fid::TEMPERATURE_THRESHOLD | fid::INTERRUPT_COALESCING => 0,
         fid::ERROR_RECOVERY => features.error_recovery.get(),
-        fid::WRITE_CACHE => u32::from(has_write_cache(controller)),
+        fid::WRITE_CACHE => 1,
         fid::NUMBER_OF_QUEUES => NumberOfQueues::both(controller.options.io_queues().into()).raw(),
         fid::INTERRUPT_VECTOR => VECTOR_NO_COALESCING,
         fid::WRITE_ATOMICITY => features.write_atomicity.get(),
@@ -99,11 +99,6 @@ pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answ
         _ => return Err(Status::INVALID_FIELD),
     };
     Ok(Answer::Done(Completion::dw0(dw0)))
-}
-
-/// Whether some namespace has a volatile write cache; a subsystem without namespaces counts as if it had one.
-pub fn has_write_cache(controller: &Controller) -> bool {
-    controller.subsystem.with_namespaces(|all| all.is_empty() || all.values().any(|n| n.info().write_cache))
 }
 
 /// Set Features; `data` is what the host sent with it.
@@ -133,7 +128,6 @@ pub fn set(
         fid::ERROR_RECOVERY if value & DULBE == 0 => features.error_recovery.set(value),
         fid::POWER_MANAGEMENT if value & 0x1F == 0 => features.power.set(value),
         fid::TEMPERATURE_THRESHOLD if value >> 16 & 0xF <= 8 || value >> 16 & 0xF == 0xF => {}
-        fid::WRITE_CACHE if !has_write_cache(controller) => return Err(Status::INVALID_FIELD),
         fid::WRITE_CACHE if value & 1 == 1 => {}
         fid::WRITE_CACHE | fid::INTERRUPT_COALESCING => return Err(Status::FEATURE_NOT_CHANGEABLE),
         fid::NUMBER_OF_QUEUES => return set_queues(controller, value),

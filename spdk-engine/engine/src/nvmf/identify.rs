@@ -12,7 +12,6 @@ use nvme_wire::namespace::{
 
 use super::admin::Answer;
 use super::controller::Controller;
-use super::features::has_write_cache;
 use super::hash::{HASH_BYTES_MAX, takes_hashes};
 use super::sequences::{COPY_BLOCKS_MAX, COPY_RANGES_MAX};
 use super::subsystem::Namespace;
@@ -91,7 +90,8 @@ fn io_controller(controller: &Controller) -> Result<Answer, Status> {
         max_namespaces: config.max_namespaces,
         ana: config.ana_reporting,
         oncs: optional_commands(controller),
-        write_cache: has_write_cache(controller),
+        // Whatever the namespaces of now have: a host asks once, and would never flush one that is added later.
+        write_cache: true,
         crdt: controller.target.retry_delays(),
         ..IoController::default()
     };

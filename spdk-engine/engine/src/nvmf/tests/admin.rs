@@ -23,6 +23,7 @@ fn identify_tells_what_is_there() {
     let data = ControllerData::parse(&page).unwrap();
     assert_eq!((data.sn.as_str(), data.mn.as_str(), data.cntlid), ("S1", "SPDK bdev Controller", controller.cntlid));
     assert_eq!((data.max_transfer(), data.in_capsule_data(), data.nn), (Some(131_072), 4096, 32));
+    // A cache although this namespace has none: the next one may.
     assert_eq!((data.oncs, data.fuses, data.has_ana(), data.has_write_cache()), (0x1AD, 1, true, true));
     let (_, page) = controller.admin.identify(cns::NAMESPACE, 1);
     let namespace = NamespaceData::parse(&page).unwrap();

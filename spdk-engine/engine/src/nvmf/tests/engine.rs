@@ -224,7 +224,7 @@ fn info(name: &str) -> BdevInfo {
         physical_block_size: 4096,
         optimal_io_boundary: 0,
         io_types: IoTypes { flush: true, unmap: true, compare: true, ..IoTypes::READ_WRITE },
-        write_cache: true,
+        write_cache: false,
     }
 }
 
