@@ -18,8 +18,16 @@ use tempfile::NamedTempFile;
 const NQN: &str = "nqn.2026-11.io.addax:volume:tools";
 const SMALL: &str = "--no-huge -s 256";
 
-/// What `spdk_nvme_identify` shows otherwise, by how its lines begin: Verify, Copy of many ranges, a health page that counts.
-const DIFFERENCES: [&str; 0] = [];
+/// What `spdk_nvme_identify` shows otherwise, by how its lines begin: Verify, Copy of many ranges, a health page that counts; and
+/// that a Flush changes no block.
+const DIFFERENCES: [&str; 6] = [
+    "Verify (0Ch)",
+    "Maximum Source Range Count",
+    "Available Spare:",
+    "Data Units Read",
+    "Host Read Commands",
+    "Flush (00h)",
+];
 
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let began = Instant::now();
@@ -79,7 +87,8 @@ struct Target<'a> {
 
 impl Target<'_> {
     fn rpc(&self, method: &str, params: Value) -> Value {
-        rpc_at(&self.socket, method, params).unwrap()
+        rpc_at(&self.socket, method, params)
+            .unwrap_or_else(|error| panic!("{method} at {}: {error}", self.socket.display()))
     }
 
     fn address(&self, path: usize) -> Value {
@@ -112,7 +121,7 @@ impl Target<'_> {
     /// Waits until the namespace has been written some more.
     fn is_written(&self) {
         let writes =
-            || self.rpc("bdev_get_iostat", json!({"name": "M"}))["bdevs"][0]["num_write_ops"].as_u64().unwrap();
+            || self.rpc("bdev_get_iostat", json!({"names": ["M"]}))["bdevs"][0]["num_write_ops"].as_u64().unwrap();
         let before = writes();
         until("writes go on", || writes() > before + 100);
     }
@@ -182,7 +191,11 @@ impl Target<'_> {
         for method in ["nvmf_subsystem_add_host", "nvmf_subsystem_remove_host"] {
             self.rpc(method, host.clone());
         }
-        self.is_written();
+        // It connects its queues again, but has dropped the I/Os that would keep them busy.
+        until("it is back", || {
+            let now = self.rpc("nvmf_subsystem_get_controllers", json!({"nqn": NQN}));
+            now[0]["cntlid"] != controllers[0]["cntlid"] && now[0]["num_io_qpairs"] == controllers[0]["num_io_qpairs"]
+        });
         let mut lines = self.lines(&tool.finish());
         lines.retain(|line| line.contains("reset"));
         assert!(!lines.is_empty(), "it has not noticed");
@@ -190,7 +203,7 @@ impl Target<'_> {
     }
 
     fn arbitration(&self) -> Vec<String> {
-        let mut tool = self.tool("arbitration", NQN, "-d 256 -t 1 -c 0x3 -b 1");
+        let mut tool = self.tool("arbitration", NQN, "-d 256 -t 1 -c 0x3");
         if !tool.reaches("IO/s") {
             return Vec::new();
         }

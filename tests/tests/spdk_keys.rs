@@ -50,8 +50,8 @@ impl Pair {
         }
     }
 
-    /// Has `target` serve `bdev` to a host with `keys`, and `host` attach it, which it cannot with any of `wrong`.
-    fn link(&self, (target, host): (End, End), bdev: &str, keys: &Value, wrong: &[Value]) {
+    /// Has `target` serve `bdev` to a host with `keys`; gives what attaches it, without the keys.
+    fn serve(&self, target: End, bdev: &str, keys: &Value) -> Value {
         let address = json!({"trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": free_port().unwrap().to_string()});
         let uuid = uuid::Uuid::new_v4();
         let namespace = json!({"bdev_name": bdev, "uuid": uuid, "nguid": uuid.simple().to_string().to_uppercase()});
@@ -61,12 +61,21 @@ impl Pair {
         let listener = json!({"nqn": NQN, "listen_address": address, "secure_channel": keys["psk"].is_string()});
         self.ok(target, "nvmf_subsystem_add_listener", listener);
         let attach = json!({"name": "N", "subnqn": NQN, "hostnqn": HOST, "fabrics_connect_timeout_us": 30_000_000});
-        let attach = with(attach, &address);
+        with(attach, &address)
+    }
+
+    fn link(&self, (target, host): (End, End), bdev: &str, keys: &Value) {
+        self.ok(host, "bdev_nvme_attach_controller", with(self.serve(target, bdev, keys), keys));
+    }
+
+    /// Apart from any link: a handshake that fails in SPDK breaks the other connections with TLS of its thread.
+    fn refuses(&self, (target, host): (End, End), keys: &Value, wrong: &[Value]) {
+        let attach = self.serve(target, "spare", keys);
         for (number, wrong) in wrong.iter().enumerate() {
             let params = with(with(attach.clone(), wrong), &json!({"name": format!("wrong{number}")}));
             assert!(self.call(host, "bdev_nvme_attach_controller", params).is_err(), "{host:?}: {wrong} for {keys}");
         }
-        self.ok(host, "bdev_nvme_attach_controller", with(attach, keys));
+        self.ok(target, "nvmf_delete_subsystem", json!({"nqn": NQN}));
     }
 
     fn verify(&self) {
@@ -79,8 +88,10 @@ impl Pair {
 
     /// Builds the way of the data, uses it before and after `change`, and takes it down.
     fn chain(&self, keys: &Value, wrong: &[Value], change: impl FnOnce()) {
-        self.link((End::Engine, End::Spdk), "disk", keys, wrong);
-        self.link((End::Spdk, End::Engine), "Nn1", keys, wrong);
+        let (there, back) = ((End::Engine, End::Spdk), (End::Spdk, End::Engine));
+        [there, back].into_iter().for_each(|way| self.refuses(way, keys, wrong));
+        self.link(there, "disk", keys);
+        self.link(back, "Nn1", keys);
         self.ok(
             End::Engine,
             "addax_nbd_add_export",
@@ -111,6 +122,7 @@ fn every_key_hash_and_group_works_both_ways_and_wrong_keys_do_not() {
     std::fs::File::create(&disk).unwrap().set_len(2 << 20).unwrap();
     pair.ok(End::Engine, "bdev_uring_create", json!({"name": "disk", "filename": disk, "block_size": 4096}));
     let both = |method, params: Value| [End::Engine, End::Spdk].map(|end| pair.ok(end, method, params.clone()));
+    both("bdev_malloc_create", json!({"name": "spare", "num_blocks": 256, "block_size": 4096}));
     both("nvmf_create_transport", json!({"trtype": "TCP"}));
     pair.ok(End::Engine, "bdev_nvme_set_options", json!({"tcp_connect_timeout_ms": 30_000}));
 
