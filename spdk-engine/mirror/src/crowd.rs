@@ -31,6 +31,7 @@ impl Crowd {
     }
 
     /// First and last granule.
+    #[inline]
     fn granules(&self, start: u64, end: u64) -> (u64, u64) {
         (start >> self.shift, end.saturating_sub(1).max(start) >> self.shift)
     }

@@ -60,6 +60,8 @@ pub struct CopySlot(pub u32);
 
 /// What a command does. The same for hosts and for legs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+// A tag of its own: packed into `fua`, each comparison takes several instructions, a dozen times for every write.
+#[repr(u8)]
 pub enum Op {
     /// Read.
     Read,

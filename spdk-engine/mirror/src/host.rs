@@ -98,6 +98,7 @@ impl HostOps {
         Self { slots: Vec::new(), free: Vec::new(), max }
     }
 
+    #[inline]
     pub(crate) fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
@@ -106,6 +107,7 @@ impl HostOps {
         self.len() == 0
     }
 
+    #[inline]
     pub(crate) fn has_room(&self) -> bool {
         self.len() < self.max as usize
     }
@@ -114,10 +116,12 @@ impl HostOps {
         u32::try_from(self.slots.len()).unwrap_or(u32::MAX)
     }
 
+    #[inline]
     pub(crate) fn get(&self, slot: u32) -> Option<&HostOp> {
         self.slots.get(slot as usize).filter(|o| o.stage != Stage::Free)
     }
 
+    #[inline]
     pub(crate) fn get_mut(&mut self, slot: u32) -> Option<&mut HostOp> {
         self.slots.get_mut(slot as usize).filter(|o| o.stage != Stage::Free)
     }
@@ -362,11 +366,13 @@ impl Core {
     }
 
     /// Whether everyone who must have a change or flush has it, when `ok` have it.
+    #[inline]
     pub(crate) fn has_all(&self, op: &HostOp, ok: LegMask) -> bool {
         op.need.and(self.expected).without(ok).is_empty() || self.bends_ack_first(op, ok)
     }
 
     /// Rule 1 broken on purpose.
+    #[inline]
     fn bends_ack_first(&self, op: &HostOp, ok: LegMask) -> bool {
         #[cfg(feature = "planted-bugs")]
         if self.options.bug == Some(crate::PlantedBug::Rule01AckFirst) {

@@ -211,10 +211,12 @@ impl Legs {
         Self { slots: Vec::with_capacity(LEGS_MAX), turn: 0 }
     }
 
+    #[inline]
     pub(crate) fn get(&self, leg: LegId) -> Option<&Leg> {
         self.slots.get(leg.0 as usize).and_then(Option::as_ref)
     }
 
+    #[inline]
     pub(crate) fn get_mut(&mut self, leg: LegId) -> Option<&mut Leg> {
         self.slots.get_mut(leg.0 as usize).and_then(Option::as_mut)
     }
@@ -270,7 +272,7 @@ impl Legs {
             leg.changes_flushed = leg.changes_flushed.max(covers);
         }
         if matches!(result, Ok(()) | Err(LegError::Media | LegError::NoSpace)) {
-            leg.confirmed = leg.confirmed.max(Some(entry.sent));
+            leg.confirmed = Some(leg.confirmed.unwrap_or(0).max(entry.sent));
         }
     }
 
@@ -462,6 +464,7 @@ impl IoTable {
     }
 
     /// An I/O in flight on a leg, with its place; `None` when it is not (any more) or on another leg.
+    #[inline]
     pub(crate) fn get(&self, io: IoId, leg: LegId) -> Option<(usize, &IoEntry)> {
         self.place(io, leg).map(|place| (place, &self.slots[place].entry))
     }

@@ -42,6 +42,7 @@ pub enum Answered {
 
 impl Core {
     /// Takes a host command if it is a usual one: it is to be sent to these legs at once.
+    #[inline(always)]
     pub fn quick_host(&mut self, now: Nanos, id: HostId, op: Op, lba: u64, blocks: u32) -> Option<Sent> {
         let end = lba.checked_add(u64::from(blocks)).filter(|end| *end <= self.num_blocks)?;
         let usual = self.is_quick(now)
@@ -86,6 +87,7 @@ impl Core {
     }
 
     /// Takes the success of a leg's I/O if it is a usual one. An I/O that was sent more than `late_after` ago is none.
+    #[inline(always)]
     pub fn quick_done(&mut self, now: Nanos, leg: LegId, io: IoId, late_after: Nanos) -> Option<Answered> {
         if !self.is_quick(now) {
             return None;
@@ -143,6 +145,7 @@ impl Core {
         Some(op.id)
     }
 
+    #[inline]
     fn is_quick(&self, now: Nanos) -> bool {
         #[cfg(test)]
         if self.without_quick {

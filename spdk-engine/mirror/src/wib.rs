@@ -133,10 +133,12 @@ impl Wib {
         self.versions.get(block as usize).copied().unwrap_or(0)
     }
 
+    #[inline]
     fn place(&self, region: u32) -> Option<usize> {
         self.index.get(region as usize).copied().and_then(|i| i.checked_sub(1)).map(|i| i as usize)
     }
 
+    #[inline]
     fn live_mut(&mut self, region: u32) -> Option<&mut Live> {
         let place = self.place(region)?;
         self.live.get_mut(place)

@@ -148,6 +148,7 @@ impl Geometry {
 
     /// The region of a block of the volume.
     #[must_use]
+    #[inline]
     pub fn region_of(&self, lba: u64) -> u32 {
         u32::try_from(lba >> self.region_shift).unwrap_or(u32::MAX)
     }
@@ -161,6 +162,7 @@ impl Geometry {
 
     /// First and last region of a range that is not empty.
     #[must_use]
+    #[inline]
     pub fn regions_of(&self, lba: u64, blocks: u32) -> (u32, u32) {
         (self.region_of(lba), self.region_of(lba + u64::from(blocks.max(1)) - 1))
     }
