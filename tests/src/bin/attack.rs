@@ -12,8 +12,8 @@ use e2e::nvme_tcp::HOST_NQN;
 use e2e::programs::built;
 use serde_json::json;
 
-const SPAN: Duration = Duration::from_secs(2);
-const ROUNDS: usize = 5;
+const SPAN: Duration = Duration::from_secs(1);
+const ROUNDS: usize = 11;
 /// For what an attacker has left behind.
 const SETTLE: Duration = Duration::from_millis(300);
 
@@ -61,7 +61,7 @@ fn main() -> Result<()> {
         let victim = Victim::start()?;
         // That one is after the large buffers.
         let bs = if attack == Attack::R2tAbuse { "128k" } else { "4k" };
-        let args = ["--hostnqn", HOST_NQN, "--rw", "randrw", "--bs", bs, "--qd", "32", "--time", "10m"];
+        let args = ["--host-nqn", HOST_NQN, "--rw", "randrw", "--bs", bs, "--qd", "32", "--time", "10m"];
         let load = Load::start(victim.address, NQN, &args)?;
         std::thread::sleep(SPAN);
         let (mut before, mut shares, mut made, mut sum) = (alone(&victim)?, Vec::new(), 0.0, 0.0);
