@@ -14,6 +14,8 @@ use crate::reactor::driver::{NANOS_PER_S, Nanos};
 pub const DISCOVERY_MAX: usize = 256;
 /// Turns that are saved up, in seconds of their rate.
 const BURST_S: Nanos = 2;
+/// Turns within a second beyond which there is a storm.
+const STORM: u32 = 50;
 
 /// The limits; 0 is none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +59,11 @@ pub fn has_room(count: usize, most: u32) -> bool {
 
 /// A rate of turns, as a clock that says until when they are spent; it runs [`BURST_S`] ahead.
 #[derive(Debug, Default)]
-pub struct Pace(Cell<Nanos>);
+pub struct Pace {
+    spent_until: Cell<Nanos>,
+    /// The second of the last turn, and the turns in it.
+    lately: Cell<(Nanos, u32)>,
+}
 
 fn interval(per_second: u32) -> Nanos {
     NANOS_PER_S.checked_div(per_second.into()).unwrap_or(0)
@@ -66,13 +72,25 @@ fn interval(per_second: u32) -> Nanos {
 impl Pace {
     /// Takes a turn; how long to wait before the next.
     pub fn spend(&self, now: Nanos, per_second: u32) -> Nanos {
-        self.0.set(self.0.get().max(now) + interval(per_second));
-        self.0.get().saturating_sub(now + BURST_S * NANOS_PER_S)
+        self.lately.set((now / NANOS_PER_S, self.turns_lately(now).saturating_add(u32::from(per_second > 0))));
+        self.spent_until.set(self.spent_until.get().max(now) + interval(per_second));
+        self.spent_until.get().saturating_sub(now + BURST_S * NANOS_PER_S)
+    }
+
+    /// Whether turns are taken so often that it pays to gather them: each wake-up interrupts the I/O of a processor.
+    pub fn is_stormy(&self, now: Nanos) -> bool {
+        self.turns_lately(now) > STORM
+    }
+
+    fn turns_lately(&self, now: Nanos) -> u32 {
+        let (second, turns) = self.lately.get();
+        if second == now / NANOS_PER_S { turns } else { 0 }
     }
 
     /// Gives a turn back.
     pub fn refund(&self, per_second: u32) {
-        self.0.set(self.0.get().saturating_sub(interval(per_second)));
+        self.lately.update(|(second, turns)| (second, turns.saturating_sub(1)));
+        self.spent_until.update(|until| until.saturating_sub(interval(per_second)));
     }
 }
 
@@ -91,6 +109,15 @@ mod tests {
             count += 1;
         }
         count
+    }
+
+    #[test]
+    fn a_storm_is_of_turns_that_are_kept_and_ends_with_its_second() {
+        let pace = Pace::default();
+        (0..=STORM).for_each(|_| _ = pace.spend(0, 1000));
+        assert!(pace.is_stormy(1) && !pace.is_stormy(NANOS_PER_S));
+        pace.refund(1000);
+        assert!(!pace.is_stormy(1));
     }
 
     #[test]

@@ -340,7 +340,6 @@ impl Target {
             return Ok(());
         }
         let listener = self.net.listen(address.0)?;
-        let raw = listener.raw();
         let socket = Rc::new(ListenSocket {
             address,
             listener: RefCell::new(Some(listener)),
@@ -348,10 +347,9 @@ impl Target {
             users: Cell::new(1),
             seats: Seats::default(),
             pace: Pace::default(),
-            resumes: Cell::new(false),
             target: Rc::downgrade(self),
         });
-        socket.watch.set(Some(self.core.watch(raw, Rc::clone(&socket) as Rc<dyn OnReady>)));
+        socket.set_watched(&self.core, true);
         sockets.insert(address, socket);
         Ok(())
     }
@@ -472,21 +470,28 @@ impl Target {
 struct ListenSocket {
     address: Address,
     listener: RefCell<Option<Box<dyn Listener>>>,
+    /// None while accepting goes on by itself: no connection wakes the core then.
     watch: Cell<Option<WatchId>>,
     users: Cell<usize>,
     seats: Seats,
     pace: Pace,
-    /// Accepting goes on by itself.
-    resumes: Cell<bool>,
     target: Weak<Target>,
 }
 
 impl ListenSocket {
-    fn close(&self, core: &Core) {
-        if let Some(watch) = self.watch.take() {
-            core.unwatch(watch);
-        }
+    fn close(self: &Rc<Self>, core: &Core) {
+        self.set_watched(core, false);
         drop(self.listener.borrow_mut().take());
+    }
+
+    fn set_watched(self: &Rc<Self>, core: &Core, is_watched: bool) {
+        match (self.watch.take(), self.listener.borrow().as_ref()) {
+            (Some(watch), _) if !is_watched => core.unwatch(watch),
+            (None, Some(listener)) if is_watched => {
+                self.watch.set(Some(core.watch(listener.raw(), Rc::clone(self) as Rc<dyn OnReady>)));
+            }
+            (watch, _) => self.watch.set(watch),
+        }
     }
 
     fn accept(self: &Rc<Self>, core: &Core) {
@@ -501,13 +506,18 @@ impl ListenSocket {
                 wait = self.pace.spend(core.now(), target.limits.get().strangers_per_sec);
             }
             match accepted {
+                // Most of a storm has left before its turn, and must not make others go.
+                Ok(stream) if self.pace.is_stormy(core.now()) && stream.has_hung_up() => {}
                 Ok(stream) if !target.make_room() => {
                     if let Some(left_out) = target.refusals.allow(core.now()) {
                         tracing::warn!(peer = ?stream.peer_addr().ok(), left_out, "too many connections without a controller");
                     }
                 }
                 Ok(stream) => Greeter::start(core, &target, self.address, stream),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                Err(error) if error.kind() == ErrorKind::WouldBlock && !self.pace.is_stormy(core.now()) => {
+                    return self.set_watched(core, true);
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => wait = ACCEPT_PAUSE_NS,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => {
                     tracing::warn!(address = ?self.address, %error, "cannot accept a connection");
@@ -519,12 +529,9 @@ impl ListenSocket {
             }
         }
         // Meanwhile connections wait in the kernel, which turns away what it has no room for.
-        self.resumes.set(true);
+        self.set_watched(core, false);
         let socket = Rc::clone(self);
-        let resume = move |core: &Core| {
-            socket.resumes.set(false);
-            socket.accept(core);
-        };
+        let resume = move |core: &Core| socket.accept(core);
         if wait == 0 {
             return core.defer(resume);
         }
@@ -534,9 +541,7 @@ impl ListenSocket {
 
 impl OnReady for ListenSocket {
     fn readable(self: Rc<Self>, core: &Core) {
-        if !self.resumes.get() {
-            self.accept(core);
-        }
+        self.accept(core);
     }
 
     fn writable(self: Rc<Self>, _core: &Core) {}

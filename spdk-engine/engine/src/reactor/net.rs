@@ -10,10 +10,11 @@
 use std::fmt::Debug;
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use addax_hugepages::{BufSlice, Memory};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 /// One piece of a vectored send.
 #[derive(Debug, Clone, Copy)]
@@ -61,6 +62,10 @@ pub trait Stream: Send + Debug {
     fn local_addr(&self) -> io::Result<SocketAddr>;
     /// The other end; unspecified for Unix sockets.
     fn peer_addr(&self) -> io::Result<SocketAddr>;
+    /// Whether the other end is known to have closed, whatever it has sent before.
+    fn has_hung_up(&self) -> bool {
+        false
+    }
 }
 
 /// A listening socket.
@@ -198,6 +203,10 @@ macro_rules! kernel_stream {
             }
             fn peer_addr(&self) -> io::Result<SocketAddr> {
                 $peer(self)
+            }
+            fn has_hung_up(&self) -> bool {
+                let closed = PollFlags::from_bits_retain(libc::POLLRDHUP);
+                poll(&mut [PollFd::new(self.as_fd(), closed)], PollTimeout::ZERO) == Ok(1)
             }
         }
     };
