@@ -370,6 +370,28 @@ pub enum MemberMode {
 }
 
 impl Observed {
+    /// Enough for whoever is no manager to ask the scheduler about room.
+    pub fn in_advance(
+        nodes: Vec<Node>,
+        replicas: Vec<Replica>,
+        snapshots: Vec<Snapshot>,
+        settings: Vec<Setting>,
+        now: Timestamp,
+    ) -> Self {
+        fn table<T: Tabled>(objects: Vec<T>) -> Table<T> {
+            let mut table = Table::default();
+            for object in objects {
+                table.put(Arc::new(object));
+            }
+            table
+        }
+        let (nodes, replicas, snapshots, settings) = (table(nodes), table(replicas), table(snapshots), table(settings));
+        // Whether a node lives its Ready condition tells well enough for an answer in advance.
+        let lease = NodeLease { renewed_at: now, duration: SignedDuration::from_mins(1) };
+        let leases = nodes.names().map(|name| (name.to_owned(), lease.clone())).collect();
+        Self { nodes, replicas, snapshots, settings, leases, ..Self::default() }
+    }
+
     /// Whether the node's lease holds.
     pub fn is_alive(&self, node: &str, now: Timestamp) -> bool {
         self.leases.get(node).is_some_and(|lease| now < lease.expires_at())

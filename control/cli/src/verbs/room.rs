@@ -4,15 +4,13 @@
 //! never disagree about the rules. Between the answer and the placement the room may be taken; then the volume waits for
 //! room like any that was declared without asking.
 
-use std::sync::Arc;
-
 use addax_api::setting::Settings;
 use addax_api::{Node, Replica, Setting, Snapshot, VolumeSpec};
-use addax_plan::observed::{NodeLease, Observed, Table, Tabled};
+use addax_plan::observed::{Observed, Tabled};
 use addax_plan::scheduler::{Request, Scheduler};
 use addax_plan::source;
 use anyhow::{Result, anyhow, bail};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use kube::Client;
 use kube::api::ListParams;
 
@@ -54,21 +52,7 @@ async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
     let snapshots = api::<Snapshot>(client).list(&everything).await.map_err(api_error)?.items;
     let settings = api::<Setting>(client).list(&everything).await.map_err(api_error)?.items;
     let now = Timestamp::now();
-    let mut observed = Observed { nodes: table(nodes), replicas: table(replicas), ..Observed::default() };
-    observed.snapshots = table(snapshots);
-    observed.settings = table(settings);
-    // Whether a node lives its Ready condition tells well enough for an answer in advance.
-    let lease = NodeLease { renewed_at: now, duration: SignedDuration::from_mins(1) };
-    observed.leases = observed.nodes.names().map(|name| (name.to_owned(), lease.clone())).collect();
-    Ok((observed, now))
-}
-
-fn table<T: Tabled>(objects: Vec<T>) -> Table<T> {
-    let mut table = Table::default();
-    for object in objects {
-        table.put(Arc::new(object));
-    }
-    table
+    Ok((Observed::in_advance(nodes, replicas, snapshots, settings, now), now))
 }
 
 /// Places all copies in thought.
