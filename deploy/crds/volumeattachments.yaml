@@ -62,6 +62,7 @@ spec:
                       enum:
                       - api
                       - csi-attacher
+                      - csi-controller
                       - offline-rebuild
                       - snapshot-revert
                       type: string

@@ -40,6 +40,11 @@ pub fn disk_host_nqn(node: &str, disk: &str) -> String {
     format!("{NQN_PREFIX}:disk:{node}:{disk}")
 }
 
+/// The host name under which the CSI driver of a node connects to volumes.
+pub fn csi_host_nqn(node: &str) -> String {
+    format!("{NQN_PREFIX}:csi:{node}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
