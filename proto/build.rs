@@ -11,5 +11,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .fold(tonic_prost_build::configure(), with_serde)
         .skip_debug([".addax.engine.v1.Keys"])
         .compile_fds(files)?;
+
+    println!("cargo:rerun-if-changed=csi");
+    let files = protox::compile(["csi/v1/csi.proto"], ["."])?;
+    // What carries secrets cannot be printed.
+    let messages = files.file.iter().flat_map(|file| &file.message_type);
+    let secret = messages.filter(|message| message.field.iter().any(|field| field.name() == "secrets"));
+    let secret: Vec<String> = secret.map(|message| format!(".csi.v1.{}", message.name())).collect();
+    tonic_prost_build::configure().btree_map(".").skip_debug(secret).compile_fds(files)?;
     Ok(())
 }

@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod cluster;
+mod csi;
 mod demo;
 mod doctor;
 mod output;
@@ -166,6 +167,11 @@ enum Command {
     /// Run a node's agent.
     #[command(after_help = "Example: addax agent --node node-1")]
     Agent(AgentArgs),
+    /// The CSI driver.
+    Csi {
+        #[command(subcommand)]
+        verb: csi::CsiVerb,
+    },
     /// Run a node's manager.
     #[command(after_help = "Example: addax manager --node node-1")]
     Manager {
@@ -204,6 +210,7 @@ fn main() -> ExitCode {
         Command::Apiserver => Some("addax-apiserver"),
         Command::Agent(_) => Some("addax-agent"),
         Command::Manager { .. } => Some("addax-manager"),
+        Command::Csi { .. } => Some("addax-csi"),
         _ => None,
     };
     // One provider for all of TLS; the error only says that it is set already.
@@ -297,6 +304,7 @@ async fn run(cli: Cli) -> Result<()> {
             clap_complete::generate(shell, &mut Cli::command(), "addax", &mut std::io::stdout());
             Ok(())
         }
+        Command::Csi { verb } => csi::run(verb, layout.ok(), cli.kubeconfig.as_deref()).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
         Command::Agent(args) => {
             let AgentArgs { node, data_plane, data_plane_socket, data_plane_arg } = args;

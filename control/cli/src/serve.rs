@@ -118,7 +118,7 @@ impl Site {
 }
 
 /// Cancelled by SIGTERM or SIGINT.
-fn on_signals() -> Result<CancellationToken> {
+pub fn on_signals() -> Result<CancellationToken> {
     let token = CancellationToken::new();
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let cancelled = token.clone();

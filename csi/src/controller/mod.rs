@@ -1,0 +1,81 @@
+//! The controller plugin: volumes, snapshots and attachments as objects of the API. It keeps nothing itself.
+//!
+//! *When things fail.* What a call has begun the same call finishes when it is repeated. What nobody comes back for is removed
+//! by [`sweep`].
+
+mod health;
+pub(crate) mod publish;
+mod room;
+mod service;
+mod snapshots;
+mod sweep;
+pub(crate) mod tickets;
+mod volumes;
+
+use std::io;
+use std::path::Path;
+
+use tonic::Status;
+use tonic::service::Routes;
+
+use crate::locks::Locks;
+use crate::objects::Objects;
+use crate::pb::controller_server::ControllerServer;
+use crate::pb::group_controller_server::GroupControllerServer;
+use crate::{Result, server};
+
+/// Serves at a socket until it is dropped.
+///
+/// # Errors
+/// When the socket cannot be used.
+pub async fn run(socket: &Path, client: kube::Client) -> io::Result<()> {
+    let controller = Controller::new(Objects(client));
+    let services = Routes::new(ControllerServer::new(controller.clone()))
+        .add_service(GroupControllerServer::new(controller.clone()));
+    tokio::select! {
+        ended = server::serve(socket, services) => ended,
+        never = sweep::run(&controller) => match never {},
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Controller {
+    objects: Objects,
+    locks: Locks,
+    room: room::Recent,
+}
+
+impl Controller {
+    pub(crate) fn new(objects: Objects) -> Self {
+        Self { objects, locks: Locks::default(), room: room::Recent::default() }
+    }
+}
+
+/// A page of a list, and the token of the next one. A token is the last name that was given, so it holds whatever comes and goes.
+fn page<T>(mut all: Vec<T>, name: impl Fn(&T) -> &str, token: &str, most: i32) -> Result<(Vec<T>, String)> {
+    const AFTER: &str = "after:";
+    let most = usize::try_from(most)
+        .map_err(|_| Status::invalid_argument(format!("max_entries is {most}: 0 or more is allowed")))?;
+    let after = token.strip_prefix(AFTER).or(token.is_empty().then_some(""));
+    let after = after.ok_or_else(|| Status::aborted(format!("starting_token {token:?} is none of this driver's")))?;
+    all.retain(|one| name(one) > after);
+    all.sort_by(|a, b| name(a).cmp(name(b)));
+    if most == 0 || all.len() <= most {
+        return Ok((all, String::new()));
+    }
+    all.truncate(most);
+    let next = format!("{AFTER}{}", name(&all[most - 1]));
+    Ok((all, next))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_holds_when_what_it_follows_has_gone() {
+        let (first, token) = page(vec!["d", "a", "c", "b"], |one| one, "", 2).unwrap();
+        assert_eq!(first, ["a", "b"]);
+        assert_eq!(page(vec!["d", "c"], |one| one, &token, 2).unwrap(), (vec!["c", "d"], String::new()));
+    }
+}

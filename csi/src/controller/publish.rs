@@ -1,0 +1,218 @@
+//! Volumes are given to nodes and taken from them, by [`tickets`].
+//!
+//! *Invariants.* A publication is answered when the engine lets the node in, and its end when the engine no longer does: from then
+//! on a node that still runs cannot write. An engine whose own node is silent is not waited for: the next one fences it.
+
+use addax_api::access::Frontend;
+use addax_api::name::engine_name;
+use addax_api::node::CONDITION_READY;
+use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
+use addax_api::volume::{CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY, VolumeState};
+use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
+use addax_api::{Engine, LABEL_VOLUME, Node, Replica, ResourceExt, Volume, VolumeAttachment, condition};
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+use super::Controller;
+use super::tickets::{self, HOLD, Terms};
+use super::volumes::lacking;
+use crate::capability::Use;
+use crate::objects::Patience;
+use crate::registration::{self, Abilities};
+use crate::{Map, Result, pb, required};
+
+/// Entry of the publish context: the node may only read.
+pub(crate) const READ_ONLY: &str = "readOnly";
+
+/// The name under which an engine knows a node.
+fn host(engine: &Engine, node: &str) -> Option<String> {
+    match engine.spec.frontend.is_local() {
+        true => (engine.spec.node_id == node).then(|| LOCAL_HOST.to_owned()),
+        false => Some(csi_host_nqn(node)),
+    }
+}
+
+fn lets_in(engine: &Engine, node: &str) -> bool {
+    engine.status.as_ref().zip(host(engine, node)).is_some_and(|(status, host)| status.allowed_hosts.contains(&host))
+}
+
+fn is_to_let_in(engine: &Engine, node: &str) -> bool {
+    host(engine, node).is_some_and(|host| engine.spec.allowed_hosts.contains(&host))
+}
+
+impl Controller {
+    pub(crate) async fn publish(
+        &self,
+        request: pb::ControllerPublishVolumeRequest,
+    ) -> Result<pb::ControllerPublishVolumeResponse> {
+        let (id, node) = (required("volume_id", &request.volume_id)?, required("node_id", &request.node_id)?);
+        let how = Use::of(request.volume_capability.as_ref())?;
+        let _turn = self.locks.take(&[id]).await?;
+        let volume = self.volume(id).await?;
+        self.objects.get::<Node>(node).await?;
+        let can = registration::abilities(&self.objects, node).await?;
+        let read_only = how.read_only || request.readonly;
+        let terms = Terms { block: how.block, read_only, shared: how.shared, follows: can.multipath };
+        self.give(&volume, node, terms, can).await?;
+        let patience = Patience::new();
+        while let Some(why) = self.keeps_out(id, node, can.frontend).await? {
+            patience.pause(format!("volume {id} is not attached for node {node} yet: {why}")).await?;
+        }
+        let publish_context: Map = read_only.then(|| (READ_ONLY.to_owned(), true.to_string())).into_iter().collect();
+        Ok(pb::ControllerPublishVolumeResponse { publish_context })
+    }
+
+    async fn give(&self, volume: &Volume, node: &str, terms: Terms, can: Abilities) -> Result<()> {
+        let id = volume.name_any();
+        if can.frontend == Frontend::None {
+            let why = "has no way to reach volumes: it needs the module nvme-tcp; its plugin's log says more";
+            return Err(Status::failed_precondition(format!("node {node} {why}")));
+        }
+        // The places of a node are counted and taken in one turn.
+        let _turn = match can.max_volumes {
+            0 => None,
+            most => {
+                let turn = self.locks.take(&[&format!("node {node}")]).await?;
+                let all: Vec<VolumeAttachment> = self.objects.list("").await?;
+                let others = all.iter().filter(|one| one.spec.volume != id && tickets::nodes(one).contains_key(node));
+                if others.count() >= most as usize {
+                    return Err(Status::resource_exhausted(format!(
+                        "node {node} has its {most} volumes (--max-volumes)"
+                    )));
+                }
+                Some(turn)
+            }
+        };
+        let attachment = self.attachment(&id).await?;
+        if tickets::publish(&attachment, node, terms, can)?.is_some() {
+            self.choose(volume, can.frontend).await?;
+        }
+        self.change(&id, |now| tickets::publish(now, node, terms, can)).await
+    }
+
+    /// Sets the frontend of the volume's next engine.
+    async fn choose(&self, volume: &Volume, frontend: Frontend) -> Result<()> {
+        if volume.spec.frontend != frontend {
+            self.objects.patch::<Volume>(&volume.name_any(), json!({"spec": {"frontend": frontend}})).await?;
+        }
+        Ok(())
+    }
+
+    /// Why the node cannot use the volume yet.
+    async fn keeps_out(&self, id: &str, node: &str, frontend: Frontend) -> Result<Option<String>> {
+        let attachment: VolumeAttachment = self.objects.get(id).await?;
+        let told = attachment.status.as_ref().and_then(|status| status.tickets.get(&tickets::ticket_name(node)));
+        let engine = self.objects.find::<Engine>(&engine_name(id)).await?;
+        match (told, engine) {
+            (Some(told), Some(engine)) if told.satisfied && engine.spec.frontend != frontend => {
+                // It was opened before, for something else, and closes when no ticket holds it.
+                self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
+                Err(Status::unavailable(format!("volume {id} is served by another frontend until it was detached")))
+            }
+            (Some(told), Some(engine)) if told.satisfied && lets_in(&engine, node) => Ok(None),
+            _ => {
+                let why = lacking(&self.objects.get(id).await?, &[CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY]);
+                let first = told.map(|told| told.message.as_str()).filter(|message| !message.is_empty());
+                Ok(Some(first.map_or(why.clone(), |first| format!("{first}; {why}"))))
+            }
+        }
+    }
+
+    /// Without a node, from all.
+    pub(crate) async fn unpublish(&self, id: &str, node: &str) -> Result<pb::ControllerUnpublishVolumeResponse> {
+        let _turn = self.locks.take(&[required("volume_id", id)?]).await?;
+        let Some(attachment) = self.objects.find::<VolumeAttachment>(id).await? else {
+            return Ok(pb::ControllerUnpublishVolumeResponse {});
+        };
+        let nodes =
+            if node.is_empty() { tickets::nodes(&attachment).into_keys().collect() } else { vec![node.to_owned()] };
+        for node in &nodes {
+            self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
+        }
+        let patience = Patience::new();
+        while let Some(engine) = self.objects.find::<Engine>(&engine_name(id)).await? {
+            // Who is let in on the node itself then is not the driver.
+            let is_foreign = engine.spec.frontend.is_local() && tickets::foreign(&attachment).is_some();
+            match nodes.iter().find(|node| lets_in(&engine, node) || is_to_let_in(&engine, node)) {
+                Some(node) if !is_foreign => {
+                    patience.pause(format!("the engine of {id} still lets node {node} in")).await?
+                }
+                _ => break,
+            }
+        }
+        Ok(pb::ControllerUnpublishVolumeResponse {})
+    }
+
+    /// The attachment of a volume, which a manager makes soon after it.
+    pub(super) async fn attachment(&self, id: &str) -> Result<VolumeAttachment> {
+        let patience = Patience::new();
+        loop {
+            match self.objects.find(id).await? {
+                Some(found) => return Ok(found),
+                None => patience.pause(format!("no manager has looked at volume {id}")).await?,
+            }
+        }
+    }
+
+    /// Patches an attachment as is decided, and decides again when it has changed meanwhile.
+    async fn change(&self, id: &str, decide: impl Fn(&VolumeAttachment) -> Result<Option<Value>>) -> Result<()> {
+        let patience = Patience::new();
+        loop {
+            let Some(found) = self.objects.find(id).await? else { return Ok(()) };
+            let Some(patch) = decide(&found)? else { return Ok(()) };
+            match self.objects.patch::<VolumeAttachment>(id, patch).await {
+                Err(status) if status.code() == Code::Aborted => patience.pause(status.message()).await?,
+                other => return other.map(drop),
+            }
+        }
+    }
+
+    /// Waits until an engine serves the volume. One that nobody uses is attached for no host, until [`Self::release`].
+    pub(super) async fn hold(&self, id: &str) -> Result<Volume> {
+        let patience = Patience::new();
+        loop {
+            let (volume, attachment) = (self.volume(id).await?, self.attachment(id).await?);
+            let own = attachment.spec.tickets.get(HOLD).map(|ticket| ticket.node_id.as_str());
+            let place = tickets::user(&attachment).or(own);
+            let status = volume.status.clone().unwrap_or_default();
+            if status.state == VolumeState::Attached && place == Some(&status.current_node_id) {
+                return Ok(volume);
+            }
+            if place.is_none() {
+                if volume.spec.frontend == Frontend::Ublk {
+                    // Not every node has that.
+                    self.choose(&volume, Frontend::Nvmf).await?;
+                }
+                let (node_id, parameters) = (self.place(&volume).await?, TicketParameters::default());
+                let ticket = Ticket { type_: TicketType::CsiController, node_id, parameters };
+                let is_idle = |now: &VolumeAttachment| tickets::user(now).is_none();
+                let patch = |now: &VolumeAttachment| json!({"metadata": {"resourceVersion": now.resource_version()}, "spec": {"tickets": {HOLD: ticket}}});
+                self.change(id, |now| Ok(is_idle(now).then(|| patch(now)))).await?;
+            }
+            patience
+                .pause(format!("volume {id} is not attached: {}", lacking(&volume, &[CONDITION_REPLICAS_READY])))
+                .await?;
+        }
+    }
+
+    /// Where the volume is attached, else a node that is ready and has a copy in sync.
+    async fn place(&self, volume: &Volume) -> Result<String> {
+        if !volume.spec.node_id.is_empty() {
+            return Ok(volume.spec.node_id.clone());
+        }
+        let (id, config) = (volume.name_any(), volume.status.as_ref().and_then(|status| status.config.as_ref()));
+        for copy in self.objects.list::<Replica>(&format!("{LABEL_VOLUME}={id}")).await? {
+            let status = self.objects.find::<Node>(&copy.spec.node_id).await?.and_then(|node| node.status);
+            let is_ready = status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY));
+            if is_ready && config.is_some_and(|config| config.is_in_sync(&copy.name_any())) {
+                return Ok(copy.spec.node_id);
+            }
+        }
+        Err(Status::unavailable(format!("no node that is ready has a copy of volume {id} in sync")))
+    }
+
+    pub(super) async fn release(&self, id: &str) -> Result<()> {
+        let patch = json!({"spec": {"tickets": {HOLD: null}}});
+        self.change(id, |now| Ok(now.spec.tickets.contains_key(HOLD).then(|| patch.clone()))).await
+    }
+}

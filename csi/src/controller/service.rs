@@ -1,0 +1,224 @@
+//! The controller's services: what changes something runs to its end, what only reads is answered here.
+
+use std::collections::BTreeMap;
+
+use addax_api::{ResourceExt, Volume, VolumeAttachment};
+use tonic::{Request, Response, Status};
+
+use super::{Controller, health, page, tickets, volumes};
+use crate::locks::to_its_end;
+use crate::{Answer, Result, pb};
+
+impl Controller {
+    async fn volumes(&self, token: &str, most: i32) -> Result<(Vec<Volume>, String)> {
+        let all = self.objects.list("").await?.into_iter().filter(volumes::is_live).collect();
+        page(all, |one: &Volume| one.metadata.name.as_deref().unwrap_or_default(), token, most)
+    }
+}
+
+fn published(attachment: Option<&VolumeAttachment>) -> Vec<String> {
+    attachment.map(tickets::nodes).unwrap_or_default().into_keys().collect()
+}
+
+#[tonic::async_trait]
+impl pb::controller_server::Controller for Controller {
+    async fn controller_get_capabilities(
+        &self,
+        _: Request<pb::ControllerGetCapabilitiesRequest>,
+    ) -> Answer<pb::ControllerGetCapabilitiesResponse> {
+        use pb::controller_service_capability::{Rpc, Type, rpc};
+        let all = [
+            rpc::Type::CreateDeleteVolume,
+            rpc::Type::PublishUnpublishVolume,
+            rpc::Type::PublishReadonly,
+            rpc::Type::ListVolumes,
+            rpc::Type::ListVolumesPublishedNodes,
+            rpc::Type::GetVolume,
+            rpc::Type::GetCapacity,
+            rpc::Type::CreateDeleteSnapshot,
+            rpc::Type::ListSnapshots,
+            rpc::Type::GetSnapshot,
+            rpc::Type::CloneVolume,
+            rpc::Type::ExpandVolume,
+            rpc::Type::ModifyVolume,
+            rpc::Type::SingleNodeMultiWriter,
+            rpc::Type::GetVolumeHealth,
+            rpc::Type::ListVolumeHealth,
+        ];
+        let all =
+            all.map(|one| pb::ControllerServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: one.into() })) });
+        Ok(Response::new(pb::ControllerGetCapabilitiesResponse { capabilities: all.into() }))
+    }
+
+    async fn create_volume(&self, request: Request<pb::CreateVolumeRequest>) -> Answer<pb::CreateVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("CreateVolume", request.name.clone(), async move { this.create(request).await }).await
+    }
+
+    async fn delete_volume(&self, request: Request<pb::DeleteVolumeRequest>) -> Answer<pb::DeleteVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("DeleteVolume", request.volume_id.clone(), async move { this.delete(&request.volume_id).await })
+            .await
+    }
+
+    async fn controller_publish_volume(
+        &self,
+        request: Request<pb::ControllerPublishVolumeRequest>,
+    ) -> Answer<pb::ControllerPublishVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("ControllerPublishVolume", request.volume_id.clone(), async move { this.publish(request).await })
+            .await
+    }
+
+    async fn controller_unpublish_volume(
+        &self,
+        request: Request<pb::ControllerUnpublishVolumeRequest>,
+    ) -> Answer<pb::ControllerUnpublishVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("ControllerUnpublishVolume", request.volume_id.clone(), async move {
+            this.unpublish(&request.volume_id, &request.node_id).await
+        })
+        .await
+    }
+
+    async fn controller_expand_volume(
+        &self,
+        request: Request<pb::ControllerExpandVolumeRequest>,
+    ) -> Answer<pb::ControllerExpandVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("ControllerExpandVolume", request.volume_id.clone(), async move { this.expand(request).await }).await
+    }
+
+    async fn controller_modify_volume(
+        &self,
+        request: Request<pb::ControllerModifyVolumeRequest>,
+    ) -> Answer<pb::ControllerModifyVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("ControllerModifyVolume", request.volume_id.clone(), async move { this.modify(request).await }).await
+    }
+
+    async fn create_snapshot(&self, request: Request<pb::CreateSnapshotRequest>) -> Answer<pb::CreateSnapshotResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("CreateSnapshot", request.name.clone(), async move { this.create_single(request).await }).await
+    }
+
+    async fn delete_snapshot(&self, request: Request<pb::DeleteSnapshotRequest>) -> Answer<pb::DeleteSnapshotResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("DeleteSnapshot", request.snapshot_id.clone(), async move {
+            this.delete_single(&request.snapshot_id).await
+        })
+        .await
+    }
+
+    async fn validate_volume_capabilities(
+        &self,
+        request: Request<pb::ValidateVolumeCapabilitiesRequest>,
+    ) -> Answer<pb::ValidateVolumeCapabilitiesResponse> {
+        self.validate(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn get_capacity(&self, request: Request<pb::GetCapacityRequest>) -> Answer<pb::GetCapacityResponse> {
+        self.capacity(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_volumes(&self, request: Request<pb::ListVolumesRequest>) -> Answer<pb::ListVolumesResponse> {
+        use pb::list_volumes_response::{Entry, VolumeStatus};
+        let (some, next_token) = self.volumes(&request.get_ref().starting_token, request.get_ref().max_entries).await?;
+        let attachments: Vec<VolumeAttachment> = self.objects.list("").await?;
+        let attachments: BTreeMap<_, _> = attachments.iter().map(|one| (one.name_any(), one)).collect();
+        let entry = |volume: &Volume| Entry {
+            volume: Some(volumes::describe(volume)),
+            status: Some(VolumeStatus { published_node_ids: published(attachments.get(&volume.name_any()).copied()) }),
+        };
+        Ok(Response::new(pb::ListVolumesResponse { entries: some.iter().map(entry).collect(), next_token }))
+    }
+
+    async fn controller_get_volume(
+        &self,
+        request: Request<pb::ControllerGetVolumeRequest>,
+    ) -> Answer<pb::ControllerGetVolumeResponse> {
+        let id = &request.get_ref().volume_id;
+        let volume = Some(volumes::describe(&self.volume(id).await?));
+        let published_node_ids = published(self.objects.find(id).await?.as_ref());
+        let status = Some(pb::controller_get_volume_response::VolumeStatus { published_node_ids });
+        Ok(Response::new(pb::ControllerGetVolumeResponse { volume, status }))
+    }
+
+    async fn controller_list_volume_health(
+        &self,
+        request: Request<pb::ControllerListVolumeHealthRequest>,
+    ) -> Answer<pb::ControllerListVolumeHealthResponse> {
+        let (some, next_token) = self.volumes(&request.get_ref().starting_token, request.get_ref().max_entries).await?;
+        Ok(Response::new(pb::ControllerListVolumeHealthResponse {
+            entries: some.iter().map(health::of).collect(),
+            next_token,
+        }))
+    }
+
+    async fn controller_get_volume_health(
+        &self,
+        request: Request<pb::ControllerGetVolumeHealthRequest>,
+    ) -> Answer<pb::ControllerGetVolumeHealthResponse> {
+        let volume = self.volume(&request.get_ref().volume_id).await?;
+        Ok(Response::new(pb::ControllerGetVolumeHealthResponse { volume_health: Some(health::of(&volume)) }))
+    }
+
+    async fn list_snapshots(&self, request: Request<pb::ListSnapshotsRequest>) -> Answer<pb::ListSnapshotsResponse> {
+        self.list_all(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn get_snapshot(&self, request: Request<pb::GetSnapshotRequest>) -> Answer<pb::GetSnapshotResponse> {
+        let found = self.snapshot(&request.get_ref().snapshot_id).await?;
+        Ok(Response::new(pb::GetSnapshotResponse { snapshot: self.describe(&[found]).await?.pop() }))
+    }
+
+    async fn controller_get_node_info(
+        &self,
+        _: Request<pb::ControllerGetNodeInfoRequest>,
+    ) -> Answer<pb::ControllerGetNodeInfoResponse> {
+        Err(Status::unimplemented("each node tells of itself, by NodeGetInfo"))
+    }
+}
+
+#[tonic::async_trait]
+impl pb::group_controller_server::GroupController for Controller {
+    async fn group_controller_get_capabilities(
+        &self,
+        _: Request<pb::GroupControllerGetCapabilitiesRequest>,
+    ) -> Answer<pb::GroupControllerGetCapabilitiesResponse> {
+        use pb::group_controller_service_capability::{Rpc, Type, rpc};
+        let only = Type::Rpc(Rpc { r#type: rpc::Type::CreateDeleteGetVolumeGroupSnapshot.into() });
+        let capabilities = vec![pb::GroupControllerServiceCapability { r#type: Some(only) }];
+        Ok(Response::new(pb::GroupControllerGetCapabilitiesResponse { capabilities }))
+    }
+
+    async fn create_volume_group_snapshot(
+        &self,
+        request: Request<pb::CreateVolumeGroupSnapshotRequest>,
+    ) -> Answer<pb::CreateVolumeGroupSnapshotResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("CreateVolumeGroupSnapshot", request.name.clone(), async move {
+            Ok(pb::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(this.create_group(request).await?) })
+        })
+        .await
+    }
+
+    async fn delete_volume_group_snapshot(
+        &self,
+        request: Request<pb::DeleteVolumeGroupSnapshotRequest>,
+    ) -> Answer<pb::DeleteVolumeGroupSnapshotResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("DeleteVolumeGroupSnapshot", request.group_snapshot_id.clone(), async move {
+            this.delete_group(&request.group_snapshot_id, &request.snapshot_ids).await
+        })
+        .await
+    }
+
+    async fn get_volume_group_snapshot(
+        &self,
+        request: Request<pb::GetVolumeGroupSnapshotRequest>,
+    ) -> Answer<pb::GetVolumeGroupSnapshotResponse> {
+        let group = self.get_group(&request.get_ref().group_snapshot_id, &request.get_ref().snapshot_ids).await?;
+        Ok(Response::new(pb::GetVolumeGroupSnapshotResponse { group_snapshot: Some(group) }))
+    }
+}

@@ -1,0 +1,344 @@
+//! Snapshots, of one volume or of a group.
+//!
+//! *Flow.* The volumes are attached if they are not; those that nodes write are frozen; the snapshots are taken; the volumes are
+//! thawed; the snapshots are *confirmed*. So a group is of one moment: none of its volumes changed from the first to the last.
+//!
+//! *Invariant.* Only confirmed snapshots are given out. One that is found unconfirmed may have been taken after the thaw, so it is
+//! deleted and taken again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED};
+use addax_api::{LABEL_VOLUME, ResourceExt, Snapshot, SnapshotSpec, Volume, VolumeAttachment, condition};
+use futures::future::{join_all, try_join_all};
+use serde_json::json;
+use tonic::Status;
+
+use super::tickets::{self, Terms};
+use super::{Controller, page, volumes};
+use crate::freeze::{self, Step};
+use crate::objects::{Patience, absent, is_deleting};
+use crate::{Map, Result, names, parameters, pb, required};
+
+/// The most volumes of a group: all are frozen until the last snapshot is taken.
+const GROUP_MAX: usize = 32;
+
+/// A snapshot that is wanted.
+pub struct Wish {
+    pub name: String,
+    pub volume: String,
+}
+
+/// What snapshots are taken for.
+#[derive(Clone, Copy)]
+pub enum Purpose<'a> {
+    Single,
+    /// The group of this id.
+    Group(&'a str),
+    /// The volume of this name.
+    Clone(&'a str),
+}
+
+const GROUP: &str = "group";
+const CLONE: &str = "clone";
+
+impl Purpose<'_> {
+    fn labels(self) -> Map {
+        let (word, part_of) = match self {
+            Self::Single => ("snapshot", None),
+            Self::Group(group) => (GROUP, Some(group)),
+            Self::Clone(clone) => (CLONE, Some(clone)),
+        };
+        let part_of = part_of.map(|name| (names::PART_OF.to_owned(), name.to_owned()));
+        part_of.into_iter().chain([(names::PURPOSE.to_owned(), word.to_owned())]).collect()
+    }
+}
+
+fn part_of<'a>(snapshot: &'a Snapshot, word: &str) -> Option<&'a str> {
+    let labels = snapshot.labels();
+    labels.get(names::PART_OF).filter(|_| labels.get(names::PURPOSE).is_some_and(|is| is == word)).map(String::as_str)
+}
+
+/// The volume that the snapshot was taken for.
+pub fn clone_of(snapshot: &Snapshot) -> Option<&str> {
+    part_of(snapshot, CLONE)
+}
+
+pub fn is_confirmed(snapshot: &Snapshot) -> bool {
+    snapshot.annotations().contains_key(names::CONFIRMED)
+}
+
+/// Whether it is there for the orchestrator. So are those that were taken in another way: volumes can be made of them.
+fn is_live(snapshot: &Snapshot) -> bool {
+    let is_taken = match snapshot.labels().contains_key(names::PURPOSE) {
+        true => is_confirmed(snapshot) && clone_of(snapshot).is_none(),
+        false => snapshot.status.as_ref().is_some_and(|status| status.is_taken()),
+    };
+    is_taken && !is_deleting(snapshot)
+}
+
+/// Bytes of the volume when it was taken.
+pub fn size(snapshot: &Snapshot) -> i64 {
+    snapshot.status.as_ref().map_or(0, |status| status.size)
+}
+
+/// The nodes that have each of some volumes.
+type Users = Vec<BTreeMap<String, Terms>>;
+
+impl Controller {
+    pub(super) async fn snapshot(&self, id: &str) -> Result<Snapshot> {
+        self.objects.find(required("snapshot_id", id)?).await?.filter(is_live).ok_or_else(|| absent::<Snapshot>(id))
+    }
+
+    pub(super) async fn describe(&self, snapshots: &[Snapshot]) -> Result<Vec<pb::Snapshot>> {
+        let mut overheads = BTreeMap::new();
+        for volume in snapshots.iter().map(|snapshot| &snapshot.spec.volume).collect::<BTreeSet<_>>() {
+            overheads.insert(volume, self.objects.find(volume).await?.as_ref().map_or(0, volumes::overhead_of));
+        }
+        let one = |snapshot: &Snapshot| {
+            let status = snapshot.status.clone().unwrap_or_default();
+            let time =
+                |at: jiff::Timestamp| prost_types::Timestamp { seconds: at.as_second(), nanos: at.subsec_nanosecond() };
+            pb::Snapshot {
+                size_bytes: status.size - overheads.get(&snapshot.spec.volume).unwrap_or(&0),
+                snapshot_id: snapshot.name_any(),
+                source_volume_id: snapshot.spec.volume.clone(),
+                creation_time: status.created_at.map(|at| time(at.0)),
+                ready_to_use: status.ready,
+                group_snapshot_id: part_of(snapshot, GROUP).unwrap_or_default().to_owned(),
+                accessible_topology: Vec::new(),
+            }
+        };
+        Ok(snapshots.iter().map(one).collect())
+    }
+
+    pub(super) async fn create_single(&self, request: pb::CreateSnapshotRequest) -> Result<pb::CreateSnapshotResponse> {
+        let name = names::object(required("name", &request.name)?);
+        let volume = required("source_volume_id", &request.source_volume_id)?.to_owned();
+        let freezes = parameters::freezes(&request.parameters)?;
+        let _turn = self.locks.take(&[&volume]).await?;
+        let taken = self.take(&[Wish { name, volume }], Purpose::Single, freezes).await?;
+        Ok(pb::CreateSnapshotResponse { snapshot: self.describe(&taken).await?.pop() })
+    }
+
+    /// Gives confirmed snapshots. The caller has the turn of their volumes.
+    pub(super) async fn take(&self, wishes: &[Wish], purpose: Purpose<'_>, freezes: bool) -> Result<Vec<Snapshot>> {
+        let mut found = Vec::new();
+        for wish in wishes {
+            let Some(snapshot) = self.objects.find::<Snapshot>(&wish.name).await? else { continue };
+            let is_for_this = purpose.labels().iter().all(|(name, value)| snapshot.labels().get(name) == Some(value));
+            if snapshot.spec.volume != wish.volume || !is_for_this {
+                let (name, volume) = (&wish.name, &snapshot.spec.volume);
+                return Err(Status::already_exists(format!("there is another snapshot {name}, of volume {volume}")));
+            }
+            found.push(snapshot);
+        }
+        // None is confirmed before all are good.
+        if found.len() < wishes.len() || found.iter().any(is_deleting) || !found.iter().any(is_confirmed) {
+            try_join_all(wishes.iter().map(|wish| self.volume(&wish.volume))).await?;
+            try_join_all(found.iter().map(|left| self.remove(left.name_any()))).await?;
+            let taken = self.attempt(wishes, purpose, freezes).await;
+            for wish in wishes {
+                if taken.is_err() {
+                    self.forget(&wish.name).await?;
+                }
+                self.release(&wish.volume).await?;
+            }
+            taken?;
+        }
+        let confirmed = json!({"metadata": {"annotations": {names::CONFIRMED: "true"}}});
+        try_join_all(wishes.iter().map(|wish| self.objects.patch(&wish.name, confirmed.clone()))).await
+    }
+
+    async fn remove(&self, name: String) -> Result<()> {
+        self.objects.delete::<Snapshot>(&name).await?;
+        let patience = Patience::new();
+        while self.objects.find::<Snapshot>(&name).await?.is_some() {
+            patience.pause(format!("an earlier snapshot {name} is still being deleted")).await?;
+        }
+        Ok(())
+    }
+
+    /// Who has the volumes. `strict` refuses what can be written and cannot be frozen.
+    async fn users(&self, wishes: &[Wish], strict: bool) -> Result<Users> {
+        let mut all = Vec::new();
+        for Wish { volume, .. } in wishes {
+            let attachment: VolumeAttachment = self.objects.get(volume).await?;
+            let nodes = tickets::nodes(&attachment);
+            let is_raw = nodes.values().any(|terms| terms.block && !terms.read_only);
+            if strict && (is_raw || tickets::foreign(&attachment).is_some()) {
+                let why = "is in use as a block device, which cannot be frozen: stop its user for a group snapshot";
+                return Err(Status::failed_precondition(format!("volume {volume} {why}")));
+            }
+            all.push(nodes);
+        }
+        Ok(all)
+    }
+
+    async fn attempt(&self, wishes: &[Wish], purpose: Purpose<'_>, freezes: bool) -> Result<()> {
+        let (strict, id) = (wishes.len() > 1, uuid::Uuid::new_v4().to_string());
+        try_join_all(wishes.iter().map(|wish| self.hold(&wish.volume))).await?;
+        let users = self.users(wishes, strict).await?;
+        let mut written = Vec::new();
+        for (wish, nodes) in wishes.iter().zip(&users).filter(|_| freezes) {
+            let writer = nodes.iter().find(|(_, terms)| !terms.block && !terms.read_only);
+            written.extend(writer.map(|(node, _)| (wish.volume.clone(), node.clone())));
+        }
+        let taken = async {
+            self.ask_all(&written, Step::Freeze, &id).await?;
+            let all = join_all(wishes.iter().map(|wish| self.take_one(wish, purpose))).await;
+            all.into_iter().collect::<Result<()>>()?;
+            self.ask_all(&written, Step::Thaw, &id).await
+        };
+        let taken = taken.await;
+        try_join_all(written.iter().map(|(volume, _)| freeze::withdraw(&self.objects, volume))).await?;
+        taken?;
+        if strict && self.users(wishes, strict).await? != users {
+            return Err(Status::aborted("a volume of the group was published or unpublished meanwhile"));
+        }
+        try_join_all(wishes.iter().map(|wish| self.volume(&wish.volume))).await.map(drop)
+    }
+
+    /// Waits for all, also when one fails: a request that was still on its way would come after its withdrawal.
+    async fn ask_all(&self, written: &[(String, String)], step: Step, id: &str) -> Result<()> {
+        let asked = written.iter().map(|(volume, node)| freeze::ask(&self.objects, volume, node, step, id));
+        join_all(asked).await.into_iter().collect()
+    }
+
+    async fn take_one(&self, Wish { name, volume }: &Wish, purpose: Purpose<'_>) -> Result<()> {
+        let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: volume.clone(), description: String::new() });
+        snapshot.labels_mut().extend(purpose.labels());
+        snapshot.labels_mut().insert(LABEL_VOLUME.to_owned(), volume.clone());
+        let (mut snapshot, patience) = (self.objects.create(&snapshot).await?, Patience::new());
+        loop {
+            let status = snapshot.status.unwrap_or_default();
+            let said = condition::get(&status.conditions, CONDITION_READY);
+            let (reason, why) = said.map_or(("", "no manager has looked at it"), |said| (&said.reason, &said.message));
+            match reason {
+                _ if status.ready => return Ok(()),
+                REASON_LIMIT_REACHED => return Err(Status::resource_exhausted(why)),
+                "NotSupported" => return Err(Status::failed_precondition(why)),
+                _ => patience.pause(format!("snapshot {name} is not taken yet: {why}")).await?,
+            }
+            snapshot = self.objects.get(name).await?;
+        }
+    }
+
+    /// Deletes a snapshot, and the volume that has stayed for it alone.
+    pub(super) async fn forget(&self, name: &str) -> Result<()> {
+        let Some(snapshot) = self.objects.find::<Snapshot>(name).await? else { return Ok(()) };
+        self.objects.delete::<Snapshot>(name).await?;
+        self.reap(&snapshot.spec.volume).await
+    }
+
+    pub(super) async fn delete_single(&self, id: &str) -> Result<pb::DeleteSnapshotResponse> {
+        if let Some(snapshot) = self.objects.find::<Snapshot>(required("snapshot_id", id)?).await? {
+            if let Some(group) = part_of(&snapshot, GROUP) {
+                return Err(Status::invalid_argument(format!("snapshot {id} is of the group {group}: delete that")));
+            }
+            let _turn = self.locks.take(&[&snapshot.spec.volume]).await?;
+            self.forget(id).await?;
+        }
+        Ok(pb::DeleteSnapshotResponse {})
+    }
+
+    pub(super) async fn list_all(&self, request: pb::ListSnapshotsRequest) -> Result<pb::ListSnapshotsResponse> {
+        let mut all: Vec<Snapshot> = match request.snapshot_id.as_str() {
+            "" => self.objects.list("").await?,
+            id => self.objects.find(id).await?.into_iter().collect(),
+        };
+        let volume = &request.source_volume_id;
+        all.retain(|one| is_live(one) && (volume.is_empty() || one.spec.volume == *volume));
+        let (some, next_token) = page(
+            all,
+            |one| one.metadata.name.as_deref().unwrap_or_default(),
+            &request.starting_token,
+            request.max_entries,
+        )?;
+        let entries = self.describe(&some).await?.into_iter();
+        let entries = entries.map(|one| pb::list_snapshots_response::Entry { snapshot: Some(one) }).collect();
+        Ok(pb::ListSnapshotsResponse { entries, next_token })
+    }
+
+    pub(super) async fn create_group(
+        &self,
+        request: pb::CreateVolumeGroupSnapshotRequest,
+    ) -> Result<pb::VolumeGroupSnapshot> {
+        let id = names::object(required("name", &request.name)?);
+        let volumes: BTreeSet<&str> = request.source_volume_ids.iter().map(String::as_str).collect();
+        if !(1..=GROUP_MAX).contains(&volumes.len()) {
+            let count = volumes.len();
+            return Err(Status::invalid_argument(format!(
+                "source_volume_ids has {count}: 1 to {GROUP_MAX} are allowed"
+            )));
+        }
+        if let Some(name) = parameters::own(&request.parameters).keys().next() {
+            return Err(Status::invalid_argument(format!("there is no parameter {name:?}: groups have none")));
+        }
+        let _turn = self.locks.take(&volumes.iter().copied().collect::<Vec<_>>()).await?;
+        let known = self.members(&id).await?;
+        if known.iter().any(is_confirmed)
+            && known.iter().map(|one| one.spec.volume.as_str()).collect::<BTreeSet<_>>() != volumes
+        {
+            return Err(Status::already_exists(format!("there is a group snapshot {id} of other volumes")));
+        }
+        let wish = |volume: &&str| Wish {
+            name: names::derived("member", &format!("{id} {volume}")),
+            volume: (*volume).to_owned(),
+        };
+        let wishes: Vec<Wish> = volumes.iter().map(wish).collect();
+        self.group(&id, &self.take(&wishes, Purpose::Group(&id), true).await?).await
+    }
+
+    async fn members(&self, group: &str) -> Result<Vec<Snapshot>> {
+        if names::object(required("group_snapshot_id", group)?) != group {
+            return Ok(Vec::new());
+        }
+        self.objects.list(&format!("{}={GROUP},{}={group}", names::PURPOSE, names::PART_OF)).await
+    }
+
+    async fn group(&self, id: &str, members: &[Snapshot]) -> Result<pb::VolumeGroupSnapshot> {
+        let snapshots = self.describe(members).await?;
+        Ok(pb::VolumeGroupSnapshot {
+            group_snapshot_id: id.to_owned(),
+            creation_time: snapshots.iter().filter_map(|one| one.creation_time).min_by_key(|at| (at.seconds, at.nanos)),
+            ready_to_use: snapshots.iter().all(|one| one.ready_to_use),
+            snapshots,
+        })
+    }
+
+    /// The members of a group, if the caller names all of them or none.
+    async fn named_members(&self, id: &str, named: &[String]) -> Result<Vec<Snapshot>> {
+        let members = self.members(id).await?;
+        match members.iter().map(ResourceExt::name_any).find(|name| !named.is_empty() && !named.contains(name)) {
+            Some(name) => Err(Status::invalid_argument(format!("snapshot_ids lacks {name}, which is of group {id}"))),
+            None => Ok(members),
+        }
+    }
+
+    pub(super) async fn get_group(&self, id: &str, named: &[String]) -> Result<pb::VolumeGroupSnapshot> {
+        let members = self.named_members(id, named).await?;
+        if members.is_empty() || members.len() < named.len() || !members.iter().all(is_live) {
+            return Err(Status::not_found(format!("there is no group snapshot {id:?}, or not all of it")));
+        }
+        self.group(id, &members).await
+    }
+
+    pub(super) async fn delete_group(
+        &self,
+        id: &str,
+        named: &[String],
+    ) -> Result<pb::DeleteVolumeGroupSnapshotResponse> {
+        for member in self.named_members(id, named).await? {
+            let _turn = self.locks.take(&[&member.spec.volume]).await?;
+            self.forget(&member.name_any()).await?;
+        }
+        Ok(pb::DeleteVolumeGroupSnapshotResponse {})
+    }
+
+    /// Whether the snapshot was for a clone that needs it no more.
+    pub(super) async fn is_spent(&self, snapshot: &Snapshot) -> Result<bool> {
+        let Some(clone) = clone_of(snapshot) else { return Ok(false) };
+        Ok(self.objects.find::<Volume>(clone).await?.is_none_or(|clone| volumes::present_size(&clone).is_some()))
+    }
+}

@@ -1,0 +1,121 @@
+//! Removes what calls have left that were cut short and never repeated: snapshots that were not confirmed or whose clone is made,
+//! tickets without hosts, requests to freeze, retired volumes without snapshots.
+//!
+//! *Invariant.* Another controller may be at work, so only what two rounds have seen is taken for left: they are further apart than
+//! any call takes.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use addax_api::{ResourceExt, Snapshot, Volume, VolumeAttachment};
+
+use super::{Controller, snapshots, tickets};
+use crate::objects::is_deleting;
+use crate::{Result, freeze, names};
+
+const PERIOD: Duration = Duration::from_secs(600);
+
+pub async fn run(controller: &Controller) -> Infallible {
+    let mut seen = BTreeSet::new();
+    loop {
+        seen = round(controller, &seen).await.unwrap_or_else(|status| {
+            tracing::warn!("what calls may have left was not looked for: {}", status.message());
+            BTreeSet::new()
+        });
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// Gives what it has seen.
+async fn round(controller: &Controller, before: &BTreeSet<String>) -> Result<BTreeSet<String>> {
+    let (objects, mut seen) = (&controller.objects, BTreeSet::new());
+    let mut is_left = |what: String| {
+        let again = before.contains(&what);
+        seen.insert(what);
+        again
+    };
+    for snapshot in objects.list::<Snapshot>(names::PURPOSE).await?.iter().filter(|one| !is_deleting(*one)) {
+        let is_useless = !snapshots::is_confirmed(snapshot) || controller.is_spent(snapshot).await?;
+        if is_useless && is_left(snapshot.uid().unwrap_or_default()) {
+            controller.forget(&snapshot.name_any()).await?;
+        }
+    }
+    for attachment in objects.list::<VolumeAttachment>("").await? {
+        let (volume, generation) = (&attachment.spec.volume, attachment.metadata.generation);
+        if attachment.spec.tickets.contains_key(tickets::HOLD) && is_left(format!("{volume} {generation:?}")) {
+            controller.release(volume).await?;
+        }
+    }
+    for volume in objects.list::<Volume>(freeze::NODE).await? {
+        if is_left(format!("{} {:?}", volume.name_any(), freeze::request(&volume))) {
+            freeze::withdraw(objects, &volume.name_any()).await?;
+        }
+    }
+    for volume in objects.list::<Volume>(names::RETIRED).await? {
+        controller.reap(&volume.name_any()).await?;
+    }
+    Ok(seen)
+}
+
+#[cfg(test)]
+mod tests {
+    use addax_apiserver::{Server, ServerConfig};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::objects::{Kind, Objects};
+
+    async fn put<K: Kind>(objects: &Objects, name: &str, mut metadata: Value, spec: Value) {
+        metadata["name"] = name.into();
+        let object =
+            json!({"apiVersion": K::api_version(&()), "kind": K::kind(&()), "metadata": metadata, "spec": spec});
+        objects.create::<K>(&serde_json::from_value(object).unwrap()).await.unwrap();
+    }
+
+    async fn listed<K: Kind>(objects: &Objects, labels: &str) -> String {
+        objects.list::<K>(labels).await.unwrap().iter().map(K::name_any).collect::<Vec<_>>().join(" ")
+    }
+
+    #[tokio::test]
+    async fn only_what_is_of_no_use_goes_and_only_in_the_second_round() {
+        let server = Server::start(ServerConfig { crds: addax_api::crds(), ..ServerConfig::default() }).await.unwrap();
+        let config = kube::Config::new(format!("http://{}", server.address()).parse().unwrap());
+        let objects = &Objects(config.try_into().unwrap());
+        for (name, label) in [("busy", freeze::NODE), ("needed", names::RETIRED), ("spent", names::RETIRED)] {
+            put::<Volume>(objects, name, json!({"labels": {label: "true"}}), json!({"size": addax_api::MIB})).await;
+        }
+        for (name, volume, purpose, clone, confirmed) in [
+            ("good", "needed", "snapshot", "", true),
+            ("half", "spent", "snapshot", "", false),
+            ("in-use", "needed", "clone", "busy", true),
+            ("orphan", "needed", "clone", "gone", true),
+        ] {
+            let labels = json!({names::PURPOSE: purpose, names::PART_OF: clone, addax_api::LABEL_VOLUME: volume});
+            let annotations = if confirmed { json!({names::CONFIRMED: "true"}) } else { json!({}) };
+            put::<Snapshot>(
+                objects,
+                name,
+                json!({"labels": labels, "annotations": annotations}),
+                json!({"volume": volume}),
+            )
+            .await;
+        }
+        put::<Snapshot>(objects, "by-hand", json!({}), json!({"volume": "busy"})).await;
+        let held = json!({"volume": "busy", "tickets": {tickets::HOLD: {"type": "csi-controller", "nodeID": "n"}}});
+        put::<VolumeAttachment>(objects, "busy", json!({}), held).await;
+
+        let (controller, mut seen) = (Controller::new(objects.clone()), BTreeSet::new());
+        for (volumes, snapshots, frozen, tickets) in [
+            ("busy needed spent", "by-hand good half in-use orphan", "busy", 1),
+            ("busy needed", "by-hand good in-use", "", 0),
+        ] {
+            seen = round(&controller, &seen).await.unwrap();
+            assert_eq!(listed::<Volume>(objects, "").await, volumes);
+            assert_eq!(listed::<Snapshot>(objects, "").await, snapshots);
+            assert_eq!(listed::<Volume>(objects, freeze::NODE).await, frozen);
+            assert_eq!(objects.get::<VolumeAttachment>("busy").await.unwrap().spec.tickets.len(), tickets);
+        }
+        server.shutdown().await;
+    }
+}

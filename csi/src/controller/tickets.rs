@@ -1,0 +1,176 @@
+//! The driver's tickets of a volume, and how they change: decisions alone.
+//!
+//! Each node that has the volume has a ticket that lets it in. The engine runs on the first of them; further ones reach it there,
+//! so all tickets name that node. One more ticket, without hosts, attaches a detached volume for a snapshot or to grow.
+//!
+//! *Invariants.* A second node gets a ticket only if all have asked to share, on the same terms. Nobody gets one while somebody
+//! else has attached the volume for hosts. An engine moves only if every node that is left can follow it.
+
+use std::collections::BTreeMap;
+
+use addax_api::access::Frontend;
+use addax_api::nqn::csi_host_nqn;
+use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
+use addax_api::{ResourceExt, VolumeAttachment};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::registration::{Abilities, secret_name};
+use crate::{Result, names};
+
+/// Begins the name of a node's ticket.
+const PREFIX: &str = "csi-node-";
+/// The name of the ticket without hosts.
+pub const HOLD: &str = "csi-controller";
+
+/// On what terms a node has a volume.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Terms {
+    pub block: bool,
+    pub read_only: bool,
+    pub shared: bool,
+    /// Whether the node can follow the engine to another one.
+    pub follows: bool,
+}
+
+pub fn ticket_name(node: &str) -> String {
+    format!("{PREFIX}{node}")
+}
+
+/// The nodes that have the volume.
+pub fn nodes(attachment: &VolumeAttachment) -> BTreeMap<String, Terms> {
+    let told = attachment.annotations().get(names::TERMS).and_then(|text| serde_json::from_str(text).ok());
+    let told: BTreeMap<String, Terms> = told.unwrap_or_default();
+    let nodes = attachment.spec.tickets.keys().filter_map(|name| name.strip_prefix(PREFIX));
+    nodes.map(|node| (node.to_owned(), told.get(node).copied().unwrap_or_default())).collect()
+}
+
+/// A node where the volume is attached for hosts, by whomever.
+pub fn user(attachment: &VolumeAttachment) -> Option<&str> {
+    attachment.spec.tickets.values().find(|ticket| ticket.type_.is_for_hosts()).map(|ticket| ticket.node_id.as_str())
+}
+
+/// The name of a ticket for hosts that is not the driver's.
+pub fn foreign(attachment: &VolumeAttachment) -> Option<&str> {
+    let mut tickets = attachment.spec.tickets.iter();
+    tickets
+        .find(|(name, ticket)| ticket.type_.is_for_hosts() && !name.starts_with(PREFIX))
+        .map(|(name, _)| name.as_str())
+}
+
+/// The patch that gives the volume to a node; `None` when that has it.
+pub fn publish(attachment: &VolumeAttachment, node: &str, terms: Terms, can: Abilities) -> Result<Option<Value>> {
+    let (volume, mut nodes) = (&attachment.spec.volume, nodes(attachment));
+    let is_like = |other: &Terms| Terms { follows: terms.follows, ..*other } == terms;
+    if let Some(has) = nodes.get(node) {
+        let differs =
+            || Status::already_exists(format!("node {node} has volume {volume} on other terms: {}", json!(has)));
+        return is_like(has).then_some(None).ok_or_else(differs);
+    }
+    let refused = |why: String| Err(Status::failed_precondition(format!("volume {volume} {why}")));
+    if let Some(ticket) = foreign(attachment) {
+        return refused(format!("is attached for ticket {ticket}: `addax volume detach {volume}` ends that"));
+    }
+    let mut place = node;
+    for (other, has) in &nodes {
+        if !terms.shared || !is_like(has) {
+            return refused(format!("is published to node {other}: that must end first"));
+        }
+        let Some(ticket) = attachment.spec.tickets.get(&ticket_name(other)) else { continue };
+        if can.frontend != Frontend::Nvmf || ticket.parameters.allowed_hosts.is_empty() {
+            return refused(format!("can be shared by the nodes {other} and {node} only if both have NVMe/TCP"));
+        }
+        place = &ticket.node_id;
+    }
+    let parameters = match can.frontend {
+        Frontend::Nvmf => TicketParameters {
+            allowed_hosts: vec![csi_host_nqn(node)],
+            host_secret: if can.keys { secret_name(node) } else { String::new() },
+        },
+        _ => TicketParameters::default(),
+    };
+    let ticket = Ticket { type_: TicketType::CsiAttacher, node_id: place.to_owned(), parameters };
+    nodes.insert(node.to_owned(), terms);
+    // Whoever held it may have died; if not, it notices.
+    Ok(Some(patch(attachment, &nodes, json!({ticket_name(node): ticket, HOLD: null}))))
+}
+
+/// The patch that takes the volume from a node; `None` when that does not have it.
+pub fn unpublish(attachment: &VolumeAttachment, node: &str) -> Option<Value> {
+    let mut nodes = nodes(attachment);
+    nodes.remove(node)?;
+    let mut tickets = json!({ticket_name(node): null});
+    let is_left_behind = user(attachment).is_some_and(|place| !nodes.contains_key(place));
+    if let Some(next) = nodes.keys().next().filter(|_| is_left_behind && nodes.values().all(|terms| terms.follows)) {
+        nodes.keys().for_each(|other| tickets[ticket_name(other)] = json!({"nodeID": next}));
+    }
+    Some(patch(attachment, &nodes, tickets))
+}
+
+/// Holds only for the attachment as it was seen.
+fn patch(attachment: &VolumeAttachment, nodes: &BTreeMap<String, Terms>, tickets: Value) -> Value {
+    let terms = (!nodes.is_empty()).then(|| json!(nodes).to_string());
+    json!({
+        "metadata": {"resourceVersion": attachment.resource_version(), "annotations": {names::TERMS: terms}},
+        "spec": {"tickets": tickets},
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use addax_api::VolumeAttachmentSpec;
+    use tonic::Code;
+
+    use super::*;
+
+    const NVMF: Abilities = Abilities { frontend: Frontend::Nvmf, multipath: true, keys: true, max_volumes: 0 };
+    const SHARED: Terms = Terms { block: true, read_only: false, shared: true, follows: true };
+
+    fn merge(into: &mut Value, patch: &Value) {
+        let Some(fields) = patch.as_object() else { return *into = patch.clone() };
+        for (name, field) in fields {
+            merge(&mut into[name], field);
+        }
+        into.as_object_mut().unwrap().retain(|_, field| !field.is_null());
+    }
+
+    fn after(attachment: &VolumeAttachment, patch: Option<Value>) -> VolumeAttachment {
+        let mut object = json!(attachment);
+        merge(&mut object, &patch.unwrap());
+        serde_json::from_value(object).unwrap()
+    }
+
+    fn with(all: &[(&str, Terms)]) -> VolumeAttachment {
+        let empty = VolumeAttachment::new("v", VolumeAttachmentSpec { volume: "v".into(), ..Default::default() });
+        all.iter().fold(empty, |now, (node, terms)| after(&now, publish(&now, node, *terms, NVMF).unwrap()))
+    }
+
+    #[test]
+    fn a_second_node_gets_it_only_when_both_share_alike() {
+        let (alone, reading) = (Terms { shared: false, ..SHARED }, Terms { read_only: true, ..SHARED });
+        for (first, second) in [(alone, alone), (alone, SHARED), (SHARED, alone), (reading, SHARED)] {
+            assert_eq!(
+                publish(&with(&[("a", first)]), "b", second, NVMF).unwrap_err().code(),
+                Code::FailedPrecondition
+            );
+        }
+        let one = with(&[("a", SHARED)]);
+        assert!(publish(&one, "b", SHARED, Abilities { frontend: Frontend::Ublk, ..NVMF }).is_err());
+        assert_eq!(publish(&one, "a", SHARED, NVMF).unwrap(), None);
+        assert_eq!(publish(&one, "a", reading, NVMF).unwrap_err().code(), Code::AlreadyExists);
+        let by_hand = after(&with(&[]), Some(json!({"spec": {"tickets": {"cli": {"type": "api", "nodeID": "a"}}}})));
+        assert!(publish(&by_hand, "a", SHARED, NVMF).unwrap_err().message().contains("ticket cli"));
+    }
+
+    #[test]
+    fn the_engine_leaves_with_its_node_if_the_others_can_follow() {
+        for (follows, leaving, place) in [(true, "b", "a"), (false, "b", "b"), (true, "a", "b")] {
+            let all = with(&[("b", SHARED), ("a", SHARED), ("c", Terms { follows, ..SHARED })]);
+            let left = after(&all, unpublish(&all, leaving));
+            assert_eq!(left.spec.tickets.values().map(|ticket| &ticket.node_id).collect::<Vec<_>>(), [place; 2]);
+            assert_eq!(unpublish(&left, leaving), None);
+        }
+    }
+}

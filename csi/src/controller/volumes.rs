@@ -1,0 +1,303 @@
+//! Volumes are made, changed and deleted.
+//!
+//! *Invariants.*
+//! - A volume that has no room is not declared, and one that was made in another way or for another request is never given out.
+//! - Snapshots outlive their volume, as CSI wants, though they lie in its copies: a deleted volume is *retired*, which hides it,
+//!   and goes with the last snapshot of the driver. It is retired before its snapshots are looked for, and a snapshot is
+//!   confirmed only if its volume is not retired after it was made, so one of both sees the other.
+//! - The snapshot for a clone is taken after the clone was declared, so there never is one that nothing names.
+
+use addax_api::volume::{CONDITION_EXPANDED, CONDITION_INITIALISED, CONDITION_SCHEDULED, VolumeSource};
+use addax_api::{ConditionStatus, LABEL_VOLUME, ResourceExt, Snapshot, Volume, condition};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tonic::Status;
+
+use super::room::{self, Room};
+use super::snapshots::{self, Purpose, Wish};
+use super::{Controller, tickets};
+use crate::capability::Use;
+use crate::objects::{Patience, absent, is_deleting};
+use crate::parameters::{self, Class, Context, LUKS_HEADER};
+use crate::pb::volume_content_source::{SnapshotSource, Type, VolumeSource as CloneSource};
+use crate::{Map, Result, names, pb, required};
+
+/// What a volume was asked for with, as far as that cannot change.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Origin {
+    parameters: Map,
+    source: Option<Source>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Source {
+    Snapshot(String),
+    Volume(String),
+}
+
+impl Origin {
+    fn of(volume: &Volume) -> Option<Self> {
+        serde_json::from_str(volume.annotations().get(names::ORIGIN)?).ok()
+    }
+}
+
+/// Bytes of a volume with these parameters that are not its user's.
+pub fn overhead(parameters: &Map) -> i64 {
+    if parameters::is_encrypted(parameters) { LUKS_HEADER } else { 0 }
+}
+
+pub fn overhead_of(volume: &Volume) -> i64 {
+    Origin::of(volume).map_or(0, |origin| overhead(&origin.parameters))
+}
+
+/// Whether it is there for the orchestrator.
+pub fn is_live(volume: &Volume) -> bool {
+    !is_deleting(volume) && !volume.labels().contains_key(names::RETIRED)
+}
+
+/// Bytes that hosts see; `None` until it is made.
+pub fn present_size(volume: &Volume) -> Option<i64> {
+    Some(volume.status.as_ref()?.config.as_ref()?.size)
+}
+
+/// What the first of these conditions says that does not hold.
+pub fn lacking(volume: &Volume, types: &[&str]) -> String {
+    let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    let open =
+        types.iter().filter_map(|type_| condition::get(conditions, type_)).find(|c| c.status != ConditionStatus::True);
+    open.map_or("`addax volume show` tells how far it is", |open| &open.message).to_owned()
+}
+
+pub fn describe(volume: &Volume) -> pb::Volume {
+    let origin = Origin::of(volume).unwrap_or_default();
+    let source = origin.source.map(|source| match source {
+        Source::Snapshot(snapshot_id) => Type::Snapshot(SnapshotSource { snapshot_id }),
+        Source::Volume(volume_id) => Type::Volume(CloneSource { volume_id }),
+    });
+    pb::Volume {
+        capacity_bytes: present_size(volume).unwrap_or(volume.spec.size) - overhead(&origin.parameters),
+        volume_id: volume.name_any(),
+        volume_context: Context::part(&origin.parameters),
+        content_source: source.map(|source| pb::VolumeContentSource { r#type: Some(source) }),
+        accessible_topology: Vec::new(),
+    }
+}
+
+fn uses(capabilities: &[pb::VolumeCapability]) -> Result<Vec<Use>> {
+    if capabilities.is_empty() {
+        return Err(Status::invalid_argument("volume_capabilities is required"));
+    }
+    capabilities.iter().map(|one| Use::of(Some(one))).collect()
+}
+
+impl Controller {
+    /// The volume of an id; `NOT_FOUND` also when it was deleted.
+    pub(super) async fn volume(&self, id: &str) -> Result<Volume> {
+        self.objects.find(required("volume_id", id)?).await?.filter(is_live).ok_or_else(|| absent::<Volume>(id))
+    }
+
+    pub(crate) async fn create(&self, request: pb::CreateVolumeRequest) -> Result<pb::CreateVolumeResponse> {
+        let name = names::object(required("name", &request.name)?);
+        let least = uses(&request.volume_capabilities)?.iter().map(Use::least_size).fold(0, i64::max);
+        let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        let source = match request.volume_content_source.map(|source| source.r#type) {
+            None => None,
+            Some(Some(Type::Snapshot(from))) => Some(Source::Snapshot(from.snapshot_id)),
+            Some(Some(Type::Volume(from))) => Some(Source::Volume(from.volume_id)),
+            Some(None) => return Err(Status::invalid_argument("volume_content_source needs a snapshot or a volume")),
+        };
+        let origin = Origin { parameters: parameters::own(&request.parameters), source };
+        let _turn = self.locks.take(&[&name]).await?;
+        let mut volume = match self.objects.find::<Volume>(&name).await? {
+            Some(found) => same(found, &origin, request.capacity_range)?,
+            None => self.declare(&name, class, &origin, request.capacity_range, least).await?,
+        };
+        if let (Some(Source::Volume(from)), None) = (&origin.source, present_size(&volume)) {
+            let _turn = self.locks.take(&[from]).await?;
+            let wish = Wish { name: clone_snapshot(&name), volume: from.clone() };
+            self.take(&[wish], Purpose::Clone(&name), true).await?;
+        }
+        let patience = Patience::new();
+        while present_size(&volume).is_none() {
+            let why = lacking(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALISED]);
+            patience.pause(format!("volume {name} is still being made: {why}")).await?;
+            volume = self.objects.get(&name).await?;
+        }
+        if matches!(origin.source, Some(Source::Volume(_))) {
+            self.forget(&clone_snapshot(&name)).await?;
+        }
+        Ok(pb::CreateVolumeResponse { volume: Some(describe(&volume)) })
+    }
+
+    async fn declare(
+        &self,
+        name: &str,
+        class: Class,
+        origin: &Origin,
+        range: Option<pb::CapacityRange>,
+        mut least: i64,
+    ) -> Result<Volume> {
+        let overhead = overhead(&origin.parameters);
+        let mut snapshot = None;
+        if let Some(source) = &origin.source {
+            let (from, size, taken) = match source {
+                Source::Volume(id) => {
+                    self.volume(id).await.map(|from| (from.clone(), from.spec.size, clone_snapshot(name)))?
+                }
+                Source::Snapshot(id) => {
+                    let found = self.snapshot(id).await?;
+                    (self.objects.get(&found.spec.volume).await?, snapshots::size(&found), id.clone())
+                }
+            };
+            if Origin::of(&from).is_some() && overhead_of(&from) != overhead {
+                let is = overhead == 0;
+                return Err(Status::invalid_argument(format!(
+                    "parameter encrypted must be {is}, as it is for the source"
+                )));
+            }
+            least = least.max(size - overhead);
+            snapshot = Some(taken);
+        }
+        let room = Room::look(&self.objects).await?;
+        let mut spec = room.spec(&class, room::size(range, least, overhead)? + overhead)?;
+        spec.source =
+            snapshot.map(|snapshot| VolumeSource { snapshot, full: !parameters::is_linked(&origin.parameters) });
+        room.require(name, &spec)?;
+        let mut volume = Volume::new(name, spec);
+        volume.labels_mut().extend(class.labels);
+        volume.annotations_mut().insert(names::ORIGIN.to_owned(), json!(origin).to_string());
+        self.objects.create(&volume).await
+    }
+
+    pub(crate) async fn delete(&self, id: &str) -> Result<pb::DeleteVolumeResponse> {
+        let _turn = self.locks.take(&[required("volume_id", id)?]).await?;
+        if let Some(volume) = self.objects.find::<Volume>(id).await?.filter(|found| !is_deleting(found)) {
+            if let Some(node) = self.objects.find(id).await?.as_ref().and_then(tickets::user) {
+                return Err(Status::failed_precondition(format!(
+                    "volume {id} is in use on node {node}: detach it first"
+                )));
+            }
+            if Origin::of(&volume).is_some_and(|origin| matches!(origin.source, Some(Source::Volume(_)))) {
+                self.forget(&clone_snapshot(id)).await?;
+            }
+            self.objects.patch::<Volume>(id, json!({"metadata": {"labels": {names::RETIRED: "true"}}})).await?;
+            self.reap(id).await?;
+        }
+        Ok(pb::DeleteVolumeResponse {})
+    }
+
+    /// Deletes a volume if it is retired and no snapshot of the driver lies in it.
+    pub(super) async fn reap(&self, name: &str) -> Result<()> {
+        let found = self.objects.find::<Volume>(name).await?;
+        if !found.is_some_and(|found| found.labels().contains_key(names::RETIRED)) {
+            return Ok(());
+        }
+        let ours: Vec<Snapshot> = self.objects.list(&format!("{LABEL_VOLUME}={name},{}", names::PURPOSE)).await?;
+        if ours.iter().all(is_deleting) {
+            self.release(name).await?;
+            self.objects.delete::<Volume>(name).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn expand(
+        &self,
+        request: pb::ControllerExpandVolumeRequest,
+    ) -> Result<pb::ControllerExpandVolumeResponse> {
+        let id = required("volume_id", &request.volume_id)?;
+        let range = request.capacity_range.filter(|range| range.required_bytes != 0);
+        let range = range.ok_or_else(|| Status::invalid_argument("capacity_range.required_bytes is required"))?;
+        let _turn = self.locks.take(&[id]).await?;
+        let volume = self.volume(id).await?;
+        let overhead = overhead_of(&volume);
+        let has = present_size(&volume).unwrap_or(volume.spec.size);
+        let size = room::size(Some(range), has - overhead, overhead)? + overhead;
+        if size > has {
+            Room::look(&self.objects).await?.require_growth(id, size)?;
+            self.objects.patch::<Volume>(id, json!({"spec": {"size": size}})).await?;
+            let grown = self.grow(id, size).await;
+            self.release(id).await?;
+            grown?;
+        }
+        // Also for a block device: the node waits until its kernel has seen the size, and may have an encryption to resize.
+        Ok(pb::ControllerExpandVolumeResponse { capacity_bytes: size - overhead, node_expansion_required: true })
+    }
+
+    async fn grow(&self, id: &str, size: i64) -> Result<()> {
+        let (mut volume, patience) = (self.hold(id).await?, Patience::new());
+        while present_size(&volume) < Some(size) {
+            patience
+                .pause(format!("volume {id} has not grown yet: {}", lacking(&volume, &[CONDITION_EXPANDED])))
+                .await?;
+            volume = self.objects.get(id).await?;
+        }
+        Ok(())
+    }
+
+    /// What is not named stays as it is. Copies are made and removed afterwards.
+    pub(super) async fn modify(
+        &self,
+        request: pb::ControllerModifyVolumeRequest,
+    ) -> Result<pb::ControllerModifyVolumeResponse> {
+        let id = required("volume_id", &request.volume_id)?;
+        let class = Class::parse(&Map::new(), &request.mutable_parameters)?;
+        let _turn = self.locks.take(&[id]).await?;
+        self.volume(id).await?;
+        self.objects.patch::<Volume>(id, json!({"spec": class.spec})).await?;
+        Ok(pb::ControllerModifyVolumeResponse {})
+    }
+
+    pub(super) async fn validate(
+        &self,
+        request: pb::ValidateVolumeCapabilitiesRequest,
+    ) -> Result<pb::ValidateVolumeCapabilitiesResponse> {
+        let pb::ValidateVolumeCapabilitiesRequest {
+            volume_id,
+            volume_context,
+            volume_capabilities,
+            parameters,
+            mutable_parameters,
+            ..
+        } = request;
+        required("volume_id", &volume_id)?;
+        let possible = uses(&volume_capabilities);
+        if volume_capabilities.is_empty() {
+            possible.clone()?;
+        }
+        let made_with = Origin::of(&self.volume(&volume_id).await?).unwrap_or_default().parameters;
+        let checked = possible.and(Class::parse(&parameters, &mutable_parameters)).and(Context::parse(&volume_context));
+        let other = parameters::own(&parameters).into_iter().find(|(name, text)| made_with.get(name) != Some(text));
+        let other = other.map(|(name, text)| format!("the volume was not made with {name}: {text:?}"));
+        let why = checked.err().map(|status| status.message().to_owned()).or(other);
+        let confirmed = why.is_none().then_some(pb::validate_volume_capabilities_response::Confirmed {
+            volume_context,
+            volume_capabilities,
+            parameters,
+            mutable_parameters,
+        });
+        Ok(pb::ValidateVolumeCapabilitiesResponse { confirmed, message: why.unwrap_or_default() })
+    }
+}
+
+/// The name of the snapshot that a clone begins as.
+fn clone_snapshot(clone: &str) -> String {
+    names::derived("clone", clone)
+}
+
+/// A volume that is there, if it is what is asked for.
+fn same(found: Volume, origin: &Origin, range: Option<pb::CapacityRange>) -> Result<Volume> {
+    let name = found.name_any();
+    if is_deleting(&found) {
+        return Err(Status::aborted(format!("an earlier volume {name} is still being deleted")));
+    }
+    let (size, range) = (found.spec.size - overhead_of(&found), range.unwrap_or_default());
+    let why = match Origin::of(&found) {
+        None => "that this driver has not made".to_owned(),
+        Some(_) if !is_live(&found) => "that was deleted, and stays until its snapshots are".to_owned(),
+        Some(known) if known != *origin => format!("that was made with {}", json!(known)),
+        Some(_) if size < range.required_bytes || (1..size).contains(&range.limit_bytes) => format!("of {size} bytes"),
+        Some(_) => return Ok(found),
+    };
+    Err(Status::already_exists(format!("there is a volume {name} {why}")))
+}

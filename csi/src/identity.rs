@@ -1,0 +1,34 @@
+//! The identity service, which is the same at both plugins.
+
+use addax_api::kubernetes::CSI_DRIVER;
+use tonic::{Request, Response};
+
+use crate::pb::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
+use crate::{Answer, Map, pb};
+
+pub struct Identity;
+
+#[tonic::async_trait]
+impl pb::identity_server::Identity for Identity {
+    async fn get_plugin_info(&self, _: Request<pb::GetPluginInfoRequest>) -> Answer<pb::GetPluginInfoResponse> {
+        let (name, vendor_version) = (CSI_DRIVER.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+        Ok(Response::new(pb::GetPluginInfoResponse { name, vendor_version, manifest: Map::new() }))
+    }
+
+    async fn get_plugin_capabilities(
+        &self,
+        _: Request<pb::GetPluginCapabilitiesRequest>,
+    ) -> Answer<pb::GetPluginCapabilitiesResponse> {
+        use service::Type::{ControllerService, GroupControllerService, VolumeAccessibilityConstraints};
+        let services = [ControllerService, GroupControllerService, VolumeAccessibilityConstraints]
+            .map(|service| Type::Service(Service { r#type: service.into() }));
+        let online = Type::VolumeExpansion(VolumeExpansion { r#type: volume_expansion::Type::Online.into() });
+        let all = services.into_iter().chain([online]).map(|one| pb::PluginCapability { r#type: Some(one) });
+        Ok(Response::new(pb::GetPluginCapabilitiesResponse { capabilities: all.collect() }))
+    }
+
+    /// Does not ask the API server: a plugin that fails this is started again, which would not bring that back.
+    async fn probe(&self, _: Request<pb::ProbeRequest>) -> Answer<pb::ProbeResponse> {
+        Ok(Response::new(pb::ProbeResponse { ready: Some(true) }))
+    }
+}

@@ -1,0 +1,82 @@
+//! One operation at a time on each volume.
+//!
+//! *Invariant.* All names of an operation are taken at once, so no two wait for each other.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tonic::{Response, Status};
+
+use crate::{Answer, Result};
+
+/// How long an operation waits for its turn.
+const TURN: Duration = Duration::from_secs(15);
+
+/// The names that are being worked on.
+#[derive(Clone, Default)]
+pub struct Locks(Arc<watch::Sender<BTreeSet<String>>>);
+
+/// The turn of an operation; it ends when this is dropped.
+pub struct Turn(Locks, Vec<String>);
+
+impl Locks {
+    /// Waits for the turn; `ABORTED` when that takes long.
+    pub async fn take(&self, names: &[&str]) -> Result<Turn> {
+        let mut changes = self.0.subscribe();
+        let is_taken = || {
+            self.0.send_if_modified(|busy| {
+                let is_free = names.iter().all(|name| !busy.contains(*name));
+                busy.extend(names.iter().filter(|_| is_free).map(|name| (*name).to_owned()));
+                is_free
+            })
+        };
+        let until = tokio::time::Instant::now() + TURN;
+        while !is_taken() {
+            if tokio::time::timeout_at(until, changes.changed()).await.is_err() {
+                return Err(Status::aborted(format!("another operation on {} is under way", names.join(" or "))));
+            }
+        }
+        Ok(Turn(self.clone(), names.iter().map(|name| (*name).to_owned()).collect()))
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|busy| busy.retain(|name| !self.1.contains(name)));
+    }
+}
+
+/// Runs an operation in a task of its own, so that it is not cut short when its caller hangs up, and logs how it has ended.
+pub async fn to_its_end<T: Send + 'static>(
+    call: &'static str,
+    subject: String,
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Answer<T> {
+    let logged = async move {
+        work.await
+            .inspect(|_| tracing::info!(call, subject, "done"))
+            .inspect_err(|status| tracing::warn!(call, subject, code = ?status.code(), "{}", status.message()))
+    };
+    tokio::spawn(logged).await.map_err(|error| Status::internal(format!("{call}: {error}")))?.map(Response::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn who_waits_for_one_name_holds_no_other() {
+        let locks = Locks::default();
+        let first = locks.take(&["a"]).await.unwrap();
+        let mut both = std::pin::pin!(locks.take(&["b", "a"]));
+        assert!(both.as_mut().now_or_never().is_none());
+        assert!(locks.take(&["b"]).now_or_never().is_some());
+        drop(first);
+        let _both = both.await.unwrap();
+        assert!(locks.take(&["b"]).now_or_never().is_none());
+    }
+}

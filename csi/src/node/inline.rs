@@ -1,0 +1,101 @@
+//! Inline ephemeral volumes: made when their pod's directory is published, and deleted when that ends. No controller is asked for
+//! them, so the node plugin does its part too.
+//!
+//! *Invariant.* Whoever may write a pod chooses the attributes, so they are few, and the size is bounded by the administrator.
+//! The id that the kubelet makes up is longer than any volume's name: it alone says that a volume is such a one.
+
+use addax_api::MIB;
+use addax_api::name::MAX_VOLUME_NAME;
+use tonic::Status;
+
+use super::Plugin;
+use super::steps::Stage;
+use crate::capability::Use;
+use crate::controller::Controller;
+use crate::parameters::{self, KUBERNETES, REPLICAS};
+use crate::{Map, Result, names, pb};
+
+/// The name of the volume behind an id, if that is the id of an inline one.
+pub fn name(id: &str) -> Option<String> {
+    (id.len() > MAX_VOLUME_NAME).then(|| names::derived("inline", id))
+}
+
+pub fn is_asked_for(context: &Map) -> bool {
+    context.get(&format!("{KUBERNETES}ephemeral")).is_some_and(|text| text == "true")
+}
+
+fn bytes(text: &str) -> Option<i64> {
+    let mut units = [("Mi", MIB), ("Gi", MIB << 10), ("Ti", MIB << 20)].into_iter();
+    units.find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<i64>().ok()?.checked_mul(bytes))
+}
+
+impl Plugin {
+    pub(super) async fn publish_inline(&self, request: pb::NodePublishVolumeRequest, how: Use) -> Result<()> {
+        let off = || Status::failed_precondition("inline volumes are off: --ephemeral-max-size turns them on");
+        let most = self.options.ephemeral_max_size.ok_or_else(off)?;
+        let short = || {
+            Status::invalid_argument(format!("volume_id of an inline volume needs more than {MAX_VOLUME_NAME} bytes"))
+        };
+        let name = name(&request.volume_id).ok_or_else(short)?;
+        let mut parameters = parameters::own(&request.volume_context);
+        let size = parameters.remove("size").unwrap_or_default();
+        let required_bytes = bytes(&size).filter(|size| (1..=most).contains(size)).ok_or_else(|| {
+            Status::invalid_argument(format!(
+                "attribute size is {size:?}: a number of Mi, Gi or Ti, at most {}Mi, is allowed",
+                most / MIB
+            ))
+        })?;
+        if let Some(other) = parameters.keys().find(|name| *name != REPLICAS) {
+            return Err(Status::invalid_argument(format!(
+                "there is no attribute {other:?}; there are size and {REPLICAS}"
+            )));
+        }
+        let _turn = self.locks.take(&[&name]).await?;
+        let controller = Controller::new(self.objects.clone());
+        let create = pb::CreateVolumeRequest {
+            name: name.clone(),
+            capacity_range: Some(pb::CapacityRange { required_bytes, limit_bytes: most }),
+            volume_capabilities: request.volume_capability.iter().cloned().collect(),
+            parameters,
+            ..Default::default()
+        };
+        let publish = pb::ControllerPublishVolumeRequest {
+            volume_id: name.clone(),
+            node_id: self.options.node.clone(),
+            volume_capability: request.volume_capability,
+            ..Default::default()
+        };
+        let (read_only, volume) = (how.read_only, name.clone());
+        let how = Use { read_only: false, ..how };
+        let wish = Stage { path: request.target_path.clone().into(), how, mkfs_options: Vec::new(), passphrases: None };
+        let is_new = self.objects.find::<addax_api::Volume>(&name).await?.is_none();
+        let published = async {
+            controller.create(create).await?;
+            controller.publish(publish).await?;
+            self.blocking(move |steps| steps.stage_alone(&volume, &wish, read_only)).await
+        };
+        let published = published.await;
+        // After an error that it takes for final the kubelet does not come back to unpublish. One that was there may be in use.
+        if is_new && published.as_ref().is_err_and(|status| !is_passing(status)) {
+            self.remove_inline(&name, request.target_path).await?;
+        }
+        published
+    }
+
+    /// The caller has the turn.
+    pub(super) async fn remove_inline(&self, name: &str, target: String) -> Result<()> {
+        let volume = name.to_owned();
+        self.blocking(move |steps| {
+            steps.unstage(&volume, target.as_ref()).and_then(|()| steps.unpublish(&volume, target.as_ref()))
+        })
+        .await?;
+        let controller = Controller::new(self.objects.clone());
+        controller.unpublish(name, &self.options.node).await?;
+        controller.delete(name).await.map(drop)
+    }
+}
+
+fn is_passing(status: &Status) -> bool {
+    use tonic::Code::{Aborted, DeadlineExceeded, ResourceExhausted, Unavailable};
+    matches!(status.code(), Aborted | DeadlineExceeded | ResourceExhausted | Unavailable)
+}

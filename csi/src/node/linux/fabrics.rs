@@ -1,0 +1,104 @@
+//! The kernel's NVMe/TCP, without nvme-cli: one write to `/dev/nvme-fabrics` makes a controller, and sysfs does the rest.
+//!
+//! *Invariant.* Only controllers with this plugin's host NQN are seen, so those of others are never touched.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use addax_api::Address;
+use addax_api::nqn::csi_host_nqn;
+use zeroize::Zeroizing;
+
+use super::{attribute, entries};
+use crate::node::host::{Connection, HostKeys, Key};
+
+const DEVICE: &str = "/dev/nvme-fabrics";
+const CONTROLLERS: &str = "/sys/class/nvme";
+/// I/O waits for as long as the engine is away: the plugin ends a connection that leads nowhere any more. Each queue proves
+/// itself by a key exchange of its own, before keep-alives begin: so there are few queues, and a busy machine has a minute.
+const TERMS: &str = "ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=60,nr_io_queues=8";
+const OWN_KEY: &str = "dhchap_secret";
+const CONTROLLER_KEY: &str = "dhchap_ctrl_secret";
+
+#[derive(Debug)]
+pub struct Fabrics {
+    host: String,
+}
+
+/// Why NVMe/TCP cannot be used, with keys or without.
+pub fn check(keys: bool) -> Result<(), String> {
+    // Read before anything is written, it lists the options that it knows.
+    let mut known = [0; 4096];
+    let length = File::open(DEVICE).and_then(|mut file| file.read(&mut known)).unwrap_or(0);
+    match String::from_utf8_lossy(&known[..length]).contains(OWN_KEY) {
+        _ if !Path::new(DEVICE).exists() => Err(format!("there is no {DEVICE}")),
+        false if keys => Err("the kernel has no DH-HMAC-CHAP (Linux 6.0); --no-host-keys does without".to_owned()),
+        _ => Ok(()),
+    }
+}
+
+fn named(keys: &HostKeys) -> impl Iterator<Item = (&'static str, &Key)> {
+    [(CONTROLLER_KEY, &keys.controller), (OWN_KEY, &keys.own)]
+        .into_iter()
+        .filter_map(|(name, key)| Some((name, key.as_ref()?)))
+}
+
+/// Writes to a file of a controller, unless that has gone.
+pub fn tell(controller: &str, file: &str, text: &str) -> io::Result<()> {
+    let path = Path::new(CONTROLLERS).join(controller).join(file);
+    match fs::write(&path, text) {
+        Err(error) if path.exists() => Err(super::about(&path)(error)),
+        _ => Ok(()),
+    }
+}
+
+pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
+    named(keys).try_for_each(|(name, key)| tell(controller, name, key.text()))
+}
+
+impl Fabrics {
+    pub fn of(node: &str) -> Self {
+        Self { host: csi_host_nqn(node) }
+    }
+
+    pub fn connect(&self, Address { traddr, trsvcid, nqn }: &Address, keys: &HostKeys) -> io::Result<()> {
+        let (host, id) = (&self.host, crate::names::uuid(&self.host));
+        let mut options = Zeroizing::new(String::with_capacity(4096));
+        options.push_str(&format!(
+            "transport=tcp,traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{TERMS}"
+        ));
+        named(keys).for_each(|(name, key)| options.extend([",", name, "=", key.text()]));
+        match File::options().write(true).open(DEVICE).and_then(|mut file| file.write_all(options.as_bytes())) {
+            Err(error) if error.raw_os_error() != Some(nix::libc::EALREADY) => Err(io::Error::new(
+                io::ErrorKind::ConnectionRefused,
+                format!("connecting to {traddr}:{trsvcid}: {error}"),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    pub fn connections(&self) -> io::Result<Vec<Connection>> {
+        let of = |name: String| {
+            let folder = Path::new(CONTROLLERS).join(&name);
+            let read = |file: &str| attribute(folder.join(file));
+            read("hostnqn").filter(|host| *host == self.host)?;
+            let (address, state) = (read("address")?, read("state").filter(|state| !state.starts_with("delet"))?);
+            let part = |key: &str| address.split(',').find_map(|part| part.strip_prefix(key));
+            let key = |file: &str| {
+                read(file).map(Zeroizing::new).filter(|text| text.as_str() != "none").map(|text| Key::new(&text))
+            };
+            Some(Connection {
+                to: Address {
+                    traddr: part("traddr=")?.to_owned(),
+                    trsvcid: part("trsvcid=")?.parse().ok()?,
+                    nqn: read("subsysnqn")?,
+                },
+                serves: state == "live" && !entries(&folder, "nvme").ok()?.is_empty(),
+                keys: HostKeys { own: key(OWN_KEY), controller: key(CONTROLLER_KEY) },
+                name,
+            })
+        };
+        Ok(entries(CONTROLLERS, "nvme")?.into_iter().filter_map(of).collect())
+    }
+}

@@ -1,0 +1,92 @@
+//! Gives a file system to a pod's `fsGroup`. None of ours has a mount option for that, so its files are changed.
+//!
+//! *Invariants.* The top folder is changed last, so when it is the group's all is, and nothing is walked again. A pod may be
+//! renaming files meanwhile: everything is reached by descriptors, and no symbolic link is followed.
+
+use std::fs::{self, File, Permissions, ReadDir};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use nix::libc::{O_NOFOLLOW, O_PATH};
+
+const FILE_BITS: u32 = 0o660;
+/// With the bit by which new files get the folder's group.
+const FOLDER_BITS: u32 = 0o2770;
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(O_PATH | O_NOFOLLOW).open(path)
+}
+
+/// A name of just what was opened, whatever has become of its own.
+fn name(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+fn has(file: &File, group: u32, bits: u32) -> io::Result<bool> {
+    file.metadata().map(|found| found.gid() == group && found.mode() & bits == bits)
+}
+
+fn set(file: &File, group: u32, bits: u32) -> io::Result<()> {
+    if !has(file, group, bits)? {
+        let mode = file.metadata()?.mode();
+        chown(name(file), None, Some(group))?;
+        fs::set_permissions(name(file), Permissions::from_mode(mode | bits))?;
+    }
+    Ok(())
+}
+
+pub fn give(path: &Path, group: u32) -> io::Result<()> {
+    let top = open(path)?;
+    if has(&top, group, FOLDER_BITS)? {
+        return Ok(());
+    }
+    // The folders that are being walked; their depth is bounded by the descriptors that a process may have.
+    let mut way: Vec<(ReadDir, File)> = vec![(fs::read_dir(name(&top))?, top)];
+    while let Some((entries, folder)) = way.last_mut() {
+        let Some(entry) = entries.next() else {
+            set(folder, group, FOLDER_BITS)?;
+            way.pop();
+            continue;
+        };
+        let file = match open(&entry?.path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            file => file?,
+        };
+        let kind = file.metadata()?.file_type();
+        if kind.is_dir() {
+            way.push((fs::read_dir(name(&file))?, file));
+        } else if !kind.is_symlink() {
+            set(&file, group, FILE_BITS)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_is_changed_once_and_nothing_behind_a_link() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        fs::create_dir_all(at("volume/deep")).unwrap();
+        let private =
+            |name: &str| drop(File::options().write(true).create_new(true).mode(0o600).open(at(name)).unwrap());
+        private("outside");
+        private("volume/deep/file");
+        std::os::unix::fs::symlink(at("outside"), at("volume/link")).unwrap();
+        std::os::unix::fs::symlink(folder.path(), at("volume/up")).unwrap();
+        let give_it = || give(&at("volume"), nix::unistd::getegid().as_raw()).unwrap();
+        give_it();
+        private("volume/later");
+        give_it();
+        let mode = |name: &str| at(name).metadata().unwrap().mode() & 0o7770;
+        assert_eq!(
+            ["volume", "volume/deep", "volume/deep/file", "outside", "volume/later"].map(mode),
+            [0o2770, 0o2770, 0o660, 0o600, 0o600]
+        );
+    }
+}

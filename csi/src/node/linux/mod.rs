@@ -1,0 +1,296 @@
+//! The real machine: NVMe/TCP by `/dev/nvme-fabrics`, devices by sysfs, and programs for mounts, file systems and encryption.
+//!
+//! It needs the machine's `/dev`, `/sys` and network, and its mounts must reach the kubelet's.
+//!
+//! *When things fail.* An error has the command and what that printed. Every program has a deadline.
+
+mod fabrics;
+mod group;
+mod mounts;
+mod programs;
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use addax_api::access::Frontend;
+use nix::libc::{EBUSY, O_DIRECT, O_EXCL};
+use nix::sys::stat::{major, minor};
+use tokio::runtime::Handle;
+
+use self::programs::Program;
+use super::host::{Change, Connection, Device, FileChange, FileSystem, Host, Key, Mounted};
+use crate::Abilities;
+use crate::pb::VolumeUsage;
+use crate::pb::volume_usage::Unit;
+
+const BLOCK: usize = 4096;
+/// The second choice of RFC 9106. Left to itself cryptsetup takes up to 1 GiB, for each volume that is opened.
+const KEY_DERIVATION: [&str; 3] = ["--pbkdf=argon2id", "--pbkdf-memory=65536", "--pbkdf-force-iterations=4"];
+/// How cryptsetup ends for a wrong passphrase.
+const WRONG_KEY: i32 = 2;
+
+/// This machine.
+#[derive(Debug)]
+pub struct Linux {
+    fabrics: fabrics::Fabrics,
+    /// Has a file for each NBD device that names its volume, which the kernel does not know. Locked while one is chosen.
+    claims: Mutex<PathBuf>,
+    runtime: Handle,
+}
+
+/// A file of sysfs without its line's end; `None` when it is not there, or its device is going.
+fn attribute(path: impl AsRef<Path>) -> Option<String> {
+    fs::read_to_string(path).ok().map(|text| text.trim_end().to_owned())
+}
+
+/// The names in a folder that begin so; none when it is not there.
+fn entries(folder: impl AsRef<Path>, prefix: &str) -> io::Result<Vec<String>> {
+    let all = match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        all => all?,
+    };
+    let names = all.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    Ok(names.filter(|name| name.starts_with(prefix)).collect())
+}
+
+/// The block device of a file, if the kernel has it.
+fn device(path: &Path) -> Option<Device> {
+    let number = fs::metadata(path).ok().filter(|found| found.file_type().is_block_device())?.rdev();
+    let sectors: u64 = attribute(format!("/sys/dev/block/{}:{}/size", major(number), minor(number)))?.parse().ok()?;
+    Some(Device { path: path.to_owned(), number, size: sectors * 512 })
+}
+
+fn named(name: &str) -> Option<Device> {
+    device(&Path::new("/dev").join(name))
+}
+
+fn about(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("{}: {error}", path.display()))
+}
+
+fn is_connected(nbd: &str) -> bool {
+    Path::new("/sys/block").join(nbd).join("pid").exists()
+}
+
+/// What a claim on an NBD device says. After a reboot it says nothing.
+fn claim(volume: &str) -> String {
+    format!("{} {volume}", attribute("/proc/sys/kernel/random/boot_id").unwrap_or_default())
+}
+
+impl Linux {
+    /// For the plugin of a node, with its state folder. Called inside a runtime.
+    pub fn new(node: &str, state: &Path) -> Self {
+        Self { fabrics: fabrics::Fabrics::of(node), claims: Mutex::new(state.join("nbd")), runtime: Handle::current() }
+    }
+
+    /// Loads modules, and finds the best way to volumes among those allowed. Without `keys` NVMe/TCP needs no authentication.
+    /// It blocks.
+    pub fn abilities(&self, allowed: &[Frontend], keys: bool) -> Abilities {
+        let has = |module: &str, sign: &str| {
+            // It may be built in, or loaded by somebody else.
+            let loaded = self.program("modprobe").arg(module).run();
+            let why = loaded.err().map_or_else(|| format!("there is no {sign}"), |error| error.to_string());
+            Path::new(sign).exists().then_some(()).ok_or(why)
+        };
+        let works = |frontend: &Frontend| {
+            let found = match frontend {
+                Frontend::Nvmf => has("nvme-tcp", "/sys/module/nvme_tcp").and_then(|()| fabrics::check(keys)),
+                Frontend::Ublk => has("ublk_drv", "/dev/ublk-control"),
+                Frontend::Nbd => has("nbd", "/sys/block/nbd0"),
+                Frontend::Vhost | Frontend::None => Err("it gives no block device".to_owned()),
+            };
+            found.inspect_err(|why| tracing::warn!(?frontend, "cannot be used: {why}")).is_ok()
+        };
+        let frontend = allowed.iter().copied().find(works).unwrap_or(Frontend::None);
+        let is_nvmf = frontend == Frontend::Nvmf;
+        let multipath = is_nvmf && attribute("/sys/module/nvme_core/parameters/multipath").is_some_and(|on| on == "Y");
+        tracing::info!(?frontend, multipath, "this is how volumes are reached");
+        Abilities { frontend, multipath, keys: keys && is_nvmf, max_volumes: 0 }
+    }
+
+    fn program(&self, name: &str) -> Program<'_> {
+        Program::new(&self.runtime, name)
+    }
+
+    fn cryptsetup(&self, verb: &str) -> Program<'_> {
+        self.program("cryptsetup").args([verb, "--batch-mode"])
+    }
+
+    fn attach_nbd(&self, volume: &str, socket: &str) -> io::Result<()> {
+        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
+        let free = entries("/sys/block", "nbd")?.into_iter().find(|name| !is_connected(name));
+        let free =
+            free.ok_or_else(|| io::Error::other("all NBD devices are in use: load nbd with a larger nbds_max"))?;
+        FileChange::Folder(&claims).apply()?;
+        FileChange::Write(&claims.join(&free), &claim(volume)).apply()?;
+        self.program("nbd-client").args(["-unix", socket, &format!("/dev/{free}"), "-block-size", "4096"]).run()
+    }
+
+    fn detach_nbd(&self, device: &Path) -> io::Result<()> {
+        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
+        self.program("nbd-client").arg("-d").arg(device).run()?;
+        device.file_name().map_or(Ok(()), |name| FileChange::Remove(&claims.join(name)).apply())
+    }
+
+    fn format(&self, device: &Path, file_system: FileSystem, uuid: &str, options: &[String]) -> io::Result<()> {
+        // A new volume has nothing to discard.
+        let mkfs = self.program(&format!("mkfs.{}", file_system.name()));
+        let mkfs = match file_system {
+            FileSystem::Ext4 => mkfs.args(["-q", "-F", "-m0", "-E", "nodiscard", "-U", uuid]),
+            FileSystem::Xfs => mkfs.args(["-q", "-f", "-K", "-m", &format!("uuid={uuid}")]),
+            FileSystem::Btrfs => self.wiped(device).map(|()| mkfs.args(["-q", "-f", "-K", "-U", uuid]))?,
+        };
+        mkfs.args(options).arg(device).run()
+    }
+
+    /// `mkfs.btrfs` refuses a UUID that any device has, also the one that it is to overwrite.
+    fn wiped(&self, device: &Path) -> io::Result<()> {
+        let file = File::options().write(true).custom_flags(O_EXCL).open(device).map_err(about(device))?;
+        file.write_all_at(&vec![0; super::content::SIGNATURES], 0).and_then(|()| file.sync_all()).map_err(about(device))
+    }
+}
+
+impl Host for Linux {
+    fn apply(&self, change: Change<'_>) -> io::Result<()> {
+        match change {
+            Change::File(change) => change.apply(),
+            Change::Connect { to, keys } => self.fabrics.connect(to, keys),
+            Change::Rekey { connection, keys } => fabrics::rekey(connection, keys),
+            Change::Rescan { connection } => fabrics::tell(connection, "rescan_controller", "1"),
+            Change::Disconnect { connection } => fabrics::tell(connection, "delete_controller", "1"),
+            Change::AttachNbd { volume, socket } => self.attach_nbd(volume, socket),
+            Change::DetachNbd { device } => self.detach_nbd(device),
+            Change::Protect { device, read_only } => {
+                self.program("blockdev").arg(if read_only { "--setro" } else { "--setrw" }).arg(device).run()
+            }
+            Change::Encrypt { device, uuid, key } => {
+                let offset = format!("--offset={}", crate::parameters::LUKS_HEADER / 512);
+                let cipher = ["--type=luks2", "--cipher=aes-xts-plain64", "--key-size=512", "--sector-size=4096"];
+                let format =
+                    self.cryptsetup("luksFormat").args(cipher).args(KEY_DERIVATION).args([&offset, "--uuid", uuid]);
+                format.arg("--key-file").key(key)?.arg(device).run()
+            }
+            Change::AddKey { device, key, new } => self
+                .cryptsetup("luksAddKey")
+                .args(KEY_DERIVATION)
+                .arg("--key-file")
+                .key(key)?
+                .arg(device)
+                .key(new)?
+                .run(),
+            Change::RemoveKey { device, key } => self.cryptsetup("luksRemoveKey").arg(device).key(key)?.run(),
+            Change::Open { device, name, key, read_only } => {
+                // With its key in the kernel's keyring it could not be resized without the passphrase.
+                let open = self.cryptsetup("open").args(["--type=luks", "--allow-discards", "--disable-keyring"]);
+                let open =
+                    open.args(read_only.then_some("--readonly")).arg("--key-file").key(key)?.arg(device).arg(name);
+                match open.ends(|code, _| code == WRONG_KEY)? {
+                    0 => Ok(()),
+                    _ => Err(io::ErrorKind::PermissionDenied.into()),
+                }
+            }
+            Change::Resize { name } => self.cryptsetup("resize").arg(name).run(),
+            Change::Close { name } => self.cryptsetup("close").arg(name).run(),
+            Change::Format { device, file_system, uuid, options } => self.format(device, file_system, uuid, options),
+            // Below 4 it has repaired all that it found.
+            Change::Check { device } => self.program("e2fsck").arg("-p").arg(device).ends(|code, _| code < 4).map(drop),
+            Change::Mount { device, path, file_system, options } => {
+                let options = options.iter().flat_map(|option| ["-o", option]);
+                self.program("mount").args(["-n", "-t", file_system.name()]).args(options).arg(device).arg(path).run()
+            }
+            Change::Grow { device, path, file_system } => match file_system {
+                FileSystem::Ext4 => self.program("resize2fs").arg(device).run(),
+                FileSystem::Xfs => self.program("xfs_growfs").arg(path).run(),
+                FileSystem::Btrfs => self.program("btrfs").args(["filesystem", "resize", "max"]).arg(path).run(),
+            },
+            Change::GiveToGroup { path, group } => group::give(path, group).map_err(about(path)),
+            Change::Bind { from, to } => self.program("mount").args(["-n", "-o", "bind"]).arg(from).arg(to).run(),
+            Change::Restrict { path } => {
+                // Flags that are not named again would be lost.
+                let flags = mounts::top(path)?.map(|found| found.flags).unwrap_or_default();
+                self.program("mount").args(["-n", "-o", &format!("remount,bind,{flags},ro")]).arg(path).run()
+            }
+            Change::Unmount { path } => self.program("umount").arg("-n").arg(path).run(),
+            Change::Freeze { path } => self.program("fsfreeze").arg("--freeze").arg(path).run(),
+            Change::Thaw { path } => {
+                let was_not_frozen = |_, said: &str| said.contains("Invalid argument");
+                self.program("fsfreeze").arg("--unfreeze").arg(path).ends(was_not_frozen).map(drop)
+            }
+        }
+    }
+
+    fn connections(&self) -> io::Result<Vec<Connection>> {
+        self.fabrics.connections()
+    }
+
+    fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>> {
+        // With multipath the single paths are here too, without files of their own.
+        let of = |name: &String| {
+            let folder = Path::new("/sys/block").join(name);
+            attribute(folder.join("device/subsysnqn")).filter(|found| found == nqn)?;
+            named(name).zip(attribute(folder.join("uuid")))
+        };
+        Ok(entries("/sys/block", "nvme")?.iter().find_map(of))
+    }
+
+    fn nbd(&self, volume: &str) -> io::Result<Option<Device>> {
+        let claims = self.claims.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_ours = |name: &&String| is_connected(name) && attribute(claims.join(name)) == Some(claim(volume));
+        Ok(entries(&*claims, "nbd")?.iter().find(is_ours).and_then(|name| named(name)))
+    }
+
+    fn device(&self, path: &Path) -> io::Result<Option<Device>> {
+        Ok(device(path))
+    }
+
+    fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>> {
+        let is_it = |dm: &String| attribute(format!("/sys/block/{dm}/dm/name")).is_some_and(|found| found == name);
+        let Some(dm) = entries("/sys/block", "dm-")?.into_iter().find(is_it) else { return Ok(None) };
+        let under = entries(format!("/sys/block/{dm}/slaves"), "")?.first().and_then(|name| named(name));
+        Ok(named(&dm).map(|mapping| (mapping, under)))
+    }
+
+    fn mounted(&self, path: &Path) -> io::Result<Option<Mounted>> {
+        Ok(mounts::top(path)?.map(|found| {
+            let file_system = FileSystem::named(&found.kind);
+            let of = device(path).or_else(|| file_system.and_then(|_| device(&found.source)));
+            Mounted { device: of.map(|device| device.number), file_system, read_only: found.read_only }
+        }))
+    }
+
+    fn is_held(&self, device: &Path) -> io::Result<bool> {
+        // One that cannot be opened for another reason is of no use to anybody.
+        let opened = File::options().read(true).custom_flags(O_EXCL).open(device);
+        Ok(opened.is_err_and(|error| error.raw_os_error() == Some(EBUSY)))
+    }
+
+    fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let file = File::options().read(true).custom_flags(O_DIRECT).open(device).map_err(about(device))?;
+        let mut room = vec![0; length + BLOCK];
+        let start = room.as_ptr().addr().wrapping_neg() % BLOCK;
+        let aligned = &mut room[start..start + length];
+        file.read_exact_at(aligned, offset).map_err(about(device))?;
+        Ok(aligned.to_vec())
+    }
+
+    fn opens(&self, device: &Path, key: &Key) -> io::Result<bool> {
+        let test = self.cryptsetup("open").args(["--test-passphrase", "--key-file"]).key(key)?.arg(device);
+        Ok(test.ends(|code, _| code == WRONG_KEY)? == 0)
+    }
+
+    fn usage(&self, path: &Path) -> io::Result<Vec<VolumeUsage>> {
+        let found = nix::sys::statvfs::statvfs(path).map_err(|error| about(path)(error.into()))?;
+        let usage = |unit: Unit, each: u64, [total, free, available]: [u64; 3]| {
+            let [total, used, available] =
+                [total, total.saturating_sub(free), available].map(|count| count.saturating_mul(each).cast_signed());
+            VolumeUsage { available, total, used, unit: unit.into() }
+        };
+        Ok(vec![
+            usage(Unit::Bytes, found.fragment_size(), [found.blocks(), found.blocks_free(), found.blocks_available()]),
+            usage(Unit::Inodes, 1, [found.files(), found.files_free(), found.files_available()]),
+        ])
+    }
+}

@@ -1,0 +1,63 @@
+//! The kernel's table of mounts. Paths are looked up in it, never tried: a file system without its device does not answer.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Mount {
+    pub kind: String,
+    pub source: PathBuf,
+    /// Those of the mount, with commas between.
+    pub flags: String,
+    /// By the mount or by its file system.
+    pub read_only: bool,
+}
+
+/// The last mount at a path.
+pub fn top(path: &Path) -> io::Result<Option<Mount>> {
+    let real = path.parent().and_then(|folder| folder.canonicalize().ok()).zip(path.file_name());
+    let real = real.map_or_else(|| path.to_owned(), |(folder, name)| folder.join(name));
+    Ok(find(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?), &real))
+}
+
+fn find(table: &str, path: &Path) -> Option<Mount> {
+    table.lines().rev().find_map(|line| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let (mut mount, mut file_system) = (mount.split(' ').skip(4), file_system.split(' '));
+        mount.next().filter(|point| unescape(point) == path)?;
+        let (flags, kind, source, options) =
+            (mount.next()?, file_system.next()?, file_system.next()?, file_system.next()?);
+        let read_only = flags.split(',').chain(options.split(',')).any(|flag| ["ro", "emergency_ro"].contains(&flag));
+        Some(Mount { kind: kind.to_owned(), source: unescape(source), flags: flags.to_owned(), read_only })
+    })
+}
+
+/// Blanks and backslashes stand as three octal digits behind a backslash.
+fn unescape(text: &str) -> PathBuf {
+    let mut parts = text.split('\\');
+    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
+    for (code, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
+        bytes.extend(u8::from_str_radix(code, 8));
+        bytes.extend(rest.bytes());
+    }
+    OsString::from_vec(bytes).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_mount_of_a_path_counts_however_that_is_written() {
+        let table = "30 1 8:1 / /a\\040b rw,nosuid shared:1 - xfs /dev/sda1 rw\n\
+                     31 30 259:1 / /a\\040b rw,nodev shared:2 master:3 - ext4 /dev/nvme0n1 ro,errors=remount-ro\n\
+                     32 1 8:1 / /a rw - xfs /dev/sda1 rw,errors=remount-ro\n";
+        let top =
+            Mount { kind: "ext4".into(), source: "/dev/nvme0n1".into(), flags: "rw,nodev".into(), read_only: true };
+        assert_eq!(find(table, Path::new("/a b")), Some(top));
+        assert!(!find(table, Path::new("/a")).unwrap().read_only);
+        assert_eq!(find(table, Path::new("/a b/c")), None);
+    }
+}

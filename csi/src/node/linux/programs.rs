@@ -1,0 +1,70 @@
+//! Programs of the machine, each with a deadline. Keys reach them as files in memory, never as arguments.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::process::Stdio;
+use std::time::Duration;
+
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use tokio::process::Command;
+use tokio::runtime::Handle;
+
+use crate::node::host::Key;
+
+/// Enough to check a large file system; its caller gives up long before, and comes back.
+const DEADLINE: Duration = Duration::from_secs(3600);
+
+pub struct Program<'a> {
+    runtime: &'a Handle,
+    command: Command,
+    /// Open until it has ended.
+    keys: Vec<File>,
+}
+
+impl<'a> Program<'a> {
+    pub fn new(runtime: &'a Handle, name: &str) -> Self {
+        let mut command = Command::new(name);
+        // In a container nobody would tell the device mapper that udev is done.
+        command.env("LC_ALL", "C").env("DM_DISABLE_UDEV", "1").stdin(Stdio::null()).kill_on_drop(true);
+        Self { runtime, command, keys: Vec::new() }
+    }
+
+    pub fn arg(self, argument: impl AsRef<OsStr>) -> Self {
+        self.args([argument])
+    }
+
+    pub fn args(mut self, arguments: impl IntoIterator<Item: AsRef<OsStr>>) -> Self {
+        self.command.args(arguments);
+        self
+    }
+
+    /// Adds the name of a file that holds the key.
+    pub fn key(mut self, key: &Key) -> io::Result<Self> {
+        let mut file = File::from(memfd_create("key", MFdFlags::MFD_CLOEXEC)?);
+        file.write_all(key.text().as_bytes())?;
+        self.command.arg(format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()));
+        self.keys.push(file);
+        Ok(self)
+    }
+
+    pub fn run(self) -> io::Result<()> {
+        self.ends(|_, _| false).map(drop)
+    }
+
+    /// Runs it, and gives its exit code if that is 0 or expected, with what it said.
+    pub fn ends(mut self, is_expected: impl Fn(i32, &str) -> bool) -> io::Result<i32> {
+        let command = self.command.as_std();
+        let words: Vec<_> =
+            [command.get_program()].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy).collect();
+        let line = words.join(" ");
+        let output = self.runtime.block_on(async { tokio::time::timeout(DEADLINE, self.command.output()).await });
+        let output = output.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{line}: it does not end")))?;
+        let output = output.map_err(|error| io::Error::other(format!("{line}: it cannot be started: {error}")))?;
+        let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+        let code = output.status.code().filter(|code| *code == 0 || is_expected(*code, &said));
+        let said: String = said.trim().chars().take(1000).collect();
+        code.ok_or_else(|| io::Error::other(format!("{line}: {}: {said}", output.status)))
+    }
+}

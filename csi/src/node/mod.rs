@@ -1,0 +1,102 @@
+//! The node plugin: volumes as devices and mounts of one machine.
+//!
+//! `service` checks requests, `steps` and `paths` decide what is missing, and a [`host::Host`] does it: [`linux::Linux`], or in
+//! tests a simulated one. Devices and mounts are the kernel's, so they outlive the plugin; `upkeep` looks after them.
+
+mod cluster;
+mod content;
+pub mod host;
+mod inline;
+pub mod linux;
+mod paths;
+mod record;
+mod service;
+#[cfg(any(test, feature = "testing"))]
+pub mod simulated;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::service::Routes;
+
+use self::steps::Steps;
+use crate::locks::Locks;
+use crate::objects::Objects;
+use crate::pb::node_server::NodeServer;
+use crate::{Abilities, Result, registration, server};
+
+/// What a node plugin is run with.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The name of its Node.
+    pub node: String,
+    /// A folder that outlives it.
+    pub state: PathBuf,
+    /// What its machine can do.
+    pub can: Abilities,
+    /// The most bytes of an inline ephemeral volume; `None` allows none.
+    pub ephemeral_max_size: Option<i64>,
+}
+
+/// Serves at a socket until `shutdown`. It leaves all volumes as they are, but none frozen.
+///
+/// # Errors
+/// When the socket or the folder cannot be used.
+pub async fn run(
+    socket: &Path,
+    client: kube::Client,
+    host: Arc<dyn host::Host>,
+    options: Options,
+    shutdown: CancellationToken,
+) -> io::Result<()> {
+    host::FileChange::Folder(&options.state).apply()?;
+    let objects = Objects(client);
+    let runtime = tokio::runtime::Handle::current();
+    let cluster = Arc::new(cluster::Api { objects: objects.clone(), node: options.node.clone(), runtime });
+    let steps = Arc::new(Steps { host, cluster, can: options.can, state: options.state.clone() });
+    let plugin = Plugin { steps, objects, locks: Locks::default(), options: Arc::new(options) };
+    plugin.thaw_all().await;
+    let ended = tokio::select! {
+        ended = server::serve(socket, Routes::new(NodeServer::new(plugin.clone()))) => ended,
+        never = plugin.upkeep() => match never {},
+        () = shutdown.cancelled() => Ok(()),
+    };
+    plugin.thaw_all().await;
+    ended
+}
+
+#[derive(Clone)]
+struct Plugin {
+    steps: Arc<Steps>,
+    objects: Objects,
+    locks: Locks,
+    options: Arc<Options>,
+}
+
+impl Plugin {
+    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Steps) -> Result<T> + Send + 'static) -> Result<T> {
+        let steps = self.steps.clone();
+        tokio::task::spawn_blocking(move || work(&steps)).await.map_err(|error| Status::internal(error.to_string()))?
+    }
+
+    async fn in_turn<T: Send + 'static>(
+        &self,
+        volume: String,
+        work: impl FnOnce(&Steps, &str) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let _turn = self.locks.take(&[&volume]).await?;
+        self.blocking(move |steps| work(steps, &volume)).await
+    }
+
+    async fn register(&self) -> Result<()> {
+        let _turn = self.locks.take(&["the registration"]).await?;
+        registration::register(&self.objects, &self.options.node, self.options.can).await
+    }
+}

@@ -1,0 +1,157 @@
+//! How a volume becomes a device, and stays one when its engine moves.
+//!
+//! *Invariants.* A device is taken only if its NQN and its UUID are the volume's. With multipath an old connection goes only when
+//! the new one serves: the kernel ends a device with its last one. The connections of a volume that was taken from the node are
+//! ended, so that its I/O fails rather than waits for ever.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use addax_api::nqn::volume_nqn;
+use addax_api::volume::Endpoint;
+use addax_api::{Address, Volume};
+use tonic::Status;
+
+use super::cluster::Access;
+use super::host::{Change, Connection, Device, HostKeys};
+use super::steps::Steps;
+use crate::Result;
+use crate::objects::absent;
+
+/// Bounds the wait for a device, and for its new size.
+const PATIENCE: Duration = Duration::from_secs(90);
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Of a volume's connections, which are to end; and whether one is to be made after that.
+fn decide<'a>(present: &'a [Connection], to: &Address, multipath: bool) -> (Vec<&'a Connection>, bool) {
+    let (right, wrong): (Vec<_>, Vec<_>) = present.iter().partition(|one| one.to == *to);
+    let can_go = !multipath || right.iter().any(|one| one.serves);
+    (if can_go { wrong } else { Vec::new() }, right.is_empty())
+}
+
+fn address(endpoint: &Endpoint) -> Address {
+    Address { traddr: endpoint.traddr.clone(), trsvcid: endpoint.trsvcid, nqn: endpoint.nqn.clone() }
+}
+
+impl Steps {
+    pub(super) fn connections(&self, volume: &str) -> Result<Vec<Connection>> {
+        let nqn = volume_nqn(volume);
+        Ok(self.host.connections()?.into_iter().filter(|one| one.to.nqn == nqn).collect())
+    }
+
+    /// Of a volume that is published to this node.
+    pub(super) fn access(&self, volume: &str) -> Result<Access> {
+        let access = self.cluster.access(volume)?.ok_or_else(|| absent::<Volume>(volume))?;
+        let not_ours = || Status::failed_precondition(format!("volume {volume} is not published to this node"));
+        Some(access).filter(|access| access.is_published).ok_or_else(not_ours)
+    }
+
+    /// The volume's device, as large as the volume is; it is made if it is not there.
+    pub(super) fn attach(&self, volume: &str) -> Result<(Access, Device)> {
+        let began = Instant::now();
+        loop {
+            let access = self.access(volume)?;
+            let reached = match &access.endpoint {
+                None => Err(Status::unavailable("no engine serves it")),
+                Some(endpoint) if endpoint.path.is_empty() => self.reach(volume, endpoint, access.size),
+                Some(endpoint) => self.reach_local(volume, &endpoint.path),
+            };
+            match reached {
+                Ok(device) => return Ok((access, device)),
+                Err(why) if why.code() != tonic::Code::Unavailable => return Err(why),
+                Err(why) if began.elapsed() > PATIENCE => {
+                    let hint = format!("`addax volume show {volume}` and the kernel's log say more");
+                    return Err(Status::unavailable(format!(
+                        "volume {volume} has no device: {}; {hint}",
+                        why.message()
+                    )));
+                }
+                Err(_) => std::thread::sleep((began.elapsed() / 4).clamp(PAUSE / 10, PAUSE * 4)),
+            }
+        }
+    }
+
+    fn reach(&self, volume: &str, endpoint: &Endpoint, size: u64) -> Result<Device> {
+        let to = address(endpoint);
+        self.lead(volume, &to, true)?;
+        let connection = self.connections(volume)?.into_iter().find(|one| one.to == to && one.serves);
+        let found = connection.zip(self.host.namespace(&to.nqn)?);
+        let (connection, (device, uuid)) = found.ok_or_else(|| Status::unavailable("the kernel has not found it"))?;
+        if uuid == endpoint.uuid && device.size >= size {
+            return Ok(device);
+        }
+        self.change(Change::Rescan { connection: &connection.name })?;
+        let (path, has, wanted) = (device.path.display(), device.size, &endpoint.uuid);
+        Err(Status::unavailable(format!("{path} has the UUID {uuid} and {has} bytes, not {wanted} and {size}")))
+    }
+
+    fn reach_local(&self, volume: &str, path: &str) -> Result<Device> {
+        let found = match path.strip_prefix("nbd+unix:///?socket=") {
+            Some(socket) => {
+                if self.host.nbd(volume)?.is_none() {
+                    self.change(Change::AttachNbd { volume, socket })?;
+                }
+                self.host.nbd(volume)?
+            }
+            None => self.host.device(Path::new(path))?,
+        };
+        found.ok_or_else(|| Status::unavailable(format!("{path} is no block device here")))
+    }
+
+    /// One step towards a single connection to that address.
+    fn lead(&self, volume: &str, to: &Address, may_connect: bool) -> Result<()> {
+        let present = self.connections(volume)?;
+        let (ending, lacks) = decide(&present, to, self.can.multipath);
+        ending.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name }))?;
+        if lacks && may_connect {
+            let keys = if self.can.keys { self.cluster.keys()? } else { HostKeys::default() };
+            self.change(Change::Connect { to, keys: &keys })?;
+        }
+        Ok(())
+    }
+
+    /// Ends the device of a volume, if nothing holds it.
+    pub(super) fn detach(&self, volume: &str) -> Result<()> {
+        let (connections, nbd) = (self.connections(volume)?, self.host.nbd(volume)?);
+        let namespace = self.host.namespace(&volume_nqn(volume))?.map(|(device, _)| device);
+        for device in namespace.iter().chain(&nbd) {
+            if self.host.is_held(&device.path)? {
+                let path = device.path.display();
+                return Err(Status::failed_precondition(format!(
+                    "{path} of volume {volume} is still mounted somewhere"
+                )));
+            }
+        }
+        connections.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name }))?;
+        nbd.iter().try_for_each(|device| self.change(Change::DetachNbd { device: &device.path }))
+    }
+
+    /// The volumes with a connection that does not serve. Only the kernel is asked.
+    pub(super) fn ailing(&self) -> Result<BTreeSet<String>> {
+        let (prefix, all) = (volume_nqn(""), self.host.connections()?);
+        let ailing = all.iter().filter(|one| !one.serves).filter_map(|one| one.to.nqn.strip_prefix(&prefix));
+        Ok(ailing.map(str::to_owned).collect())
+    }
+
+    /// Leads a volume's device to where its engine is now. It does not need the volume's turn: who has that may be waiting for
+    /// just this, in a read or an unmount.
+    pub(super) fn mend(&self, volume: &str) -> Result<()> {
+        // Seen first: what a later stage connects must not be judged by an earlier look at the volume.
+        let present = self.connections(volume)?;
+        match self.cluster.access(volume)?.filter(|access| access.is_published).map(|access| access.endpoint) {
+            None => present.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name })),
+            Some(Some(endpoint)) if endpoint.path.is_empty() && !present.is_empty() => {
+                self.lead(volume, &address(&endpoint), self.can.multipath)
+            }
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Gives all connections the keys that they will need when they connect again.
+    pub(super) fn rekey(&self, keys: &HostKeys) -> Result<()> {
+        let all = self.host.connections()?;
+        let mut old = all.iter().filter(|one| one.keys.own.is_some() && one.keys != *keys);
+        old.try_for_each(|one| self.change(Change::Rekey { connection: &one.name, keys }))
+    }
+}

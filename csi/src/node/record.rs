@@ -1,0 +1,55 @@
+//! What the plugin was asked for of each volume, in a file of its state folder.
+//!
+//! *Invariant.* A record is written before what it tells of is done, and says what was wanted, never what is: that is asked of the
+//! kernel. So one that has outlived a reboot does no harm.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::capability::Use;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The staging path.
+    pub path: PathBuf,
+    pub how: Use,
+    /// The target paths, and whether each is read-only.
+    pub targets: BTreeMap<PathBuf, bool>,
+    /// Whether this plugin may have frozen it.
+    pub frozen: bool,
+}
+
+impl Record {
+    /// Where the volume is mounted when it is staged.
+    pub fn point(&self) -> PathBuf {
+        if self.how.block { block_point(&self.path) } else { self.path.clone() }
+    }
+}
+
+/// Where a block volume is mounted in its staging path.
+pub fn block_point(path: &Path) -> PathBuf {
+    path.join("device")
+}
+
+pub fn file(state: &Path, volume: &str) -> PathBuf {
+    state.join(format!("{volume}.json"))
+}
+
+pub fn load(state: &Path, volume: &str) -> io::Result<Option<Record>> {
+    let file = file(state, volume);
+    let found = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    match found {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::other(format!("{}: {error}", file.display()))),
+        found => found,
+    }
+}
+
+/// The volumes that have a record.
+pub fn volumes(state: &Path) -> io::Result<Vec<String>> {
+    let names = std::fs::read_dir(state)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    Ok(names.iter().filter_map(|name| Some(name.to_str()?.strip_suffix(".json")?.to_owned())).collect())
+}

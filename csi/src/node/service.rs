@@ -1,0 +1,194 @@
+//! The node service: checks requests, and has the steps taken in the volume's turn.
+
+use std::path::PathBuf;
+
+use addax_api::access::Frontend;
+use tonic::{Request, Response, Status};
+
+use super::steps::Stage;
+use super::{Plugin, inline};
+use crate::capability::Use;
+use crate::controller::publish::READ_ONLY;
+use crate::locks::to_its_end;
+use crate::{Answer, Map, Result, names, pb, required};
+
+/// The name of the volume behind an id. It becomes that of files, so an id that is no name gives one that no volume has.
+fn volume(id: &str) -> Result<String> {
+    Ok(inline::name(required("volume_id", id)?).unwrap_or_else(|| names::object(id)))
+}
+
+fn absolute(field: &str, path: &str) -> Result<PathBuf> {
+    let relative = || Status::invalid_argument(format!("{field} is {path:?}: an absolute path is allowed"));
+    Some(PathBuf::from(required(field, path)?)).filter(|path| path.is_absolute()).ok_or_else(relative)
+}
+
+fn how(capability: Option<&pb::VolumeCapability>, publish_context: &Map, read_only: bool) -> Result<Use> {
+    let how = Use::of(capability)?;
+    Ok(Use { read_only: how.read_only || read_only || publish_context.contains_key(READ_ONLY), ..how })
+}
+
+#[tonic::async_trait]
+impl pb::node_server::Node for Plugin {
+    async fn node_get_capabilities(
+        &self,
+        _: Request<pb::NodeGetCapabilitiesRequest>,
+    ) -> Answer<pb::NodeGetCapabilitiesResponse> {
+        use pb::node_service_capability::{Rpc, Type, rpc};
+        let all = [
+            rpc::Type::StageUnstageVolume,
+            rpc::Type::GetVolumeStats,
+            rpc::Type::ExpandVolume,
+            rpc::Type::SingleNodeMultiWriter,
+            rpc::Type::VolumeMountGroup,
+            rpc::Type::GetVolumeHealth,
+            rpc::Type::GetStorageHealth,
+        ];
+        let all = all.map(|one| pb::NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: one.into() })) });
+        Ok(Response::new(pb::NodeGetCapabilitiesResponse { capabilities: all.into() }))
+    }
+
+    /// Who has learnt the node's id can publish to it.
+    async fn node_get_info(&self, _: Request<pb::NodeGetInfoRequest>) -> Answer<pb::NodeGetInfoResponse> {
+        self.register().await?;
+        let node = &self.options.node;
+        Ok(Response::new(pb::NodeGetInfoResponse {
+            node_id: node.clone(),
+            max_volumes_per_node: self.options.can.max_volumes.into(),
+            accessible_topology: Some(pb::Topology {
+                segments: [(names::TOPOLOGY_NODE.to_owned(), node.clone())].into(),
+            }),
+        }))
+    }
+
+    async fn node_stage_volume(
+        &self,
+        request: Request<pb::NodeStageVolumeRequest>,
+    ) -> Answer<pb::NodeStageVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("NodeStageVolume", request.volume_id.clone(), async move {
+            let (volume, path) =
+                (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
+            let how = how(request.volume_capability.as_ref(), &request.publish_context, false)?;
+            let wish = Stage::new(path, how, &request.volume_context, &request.secrets)?;
+            this.in_turn(volume, move |steps, volume| steps.stage(volume, &wish)).await?;
+            Ok(pb::NodeStageVolumeResponse {})
+        })
+        .await
+    }
+
+    async fn node_unstage_volume(
+        &self,
+        request: Request<pb::NodeUnstageVolumeRequest>,
+    ) -> Answer<pb::NodeUnstageVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("NodeUnstageVolume", request.volume_id.clone(), async move {
+            let (volume, path) =
+                (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
+            this.in_turn(volume, move |steps, volume| steps.unstage(volume, &path)).await?;
+            Ok(pb::NodeUnstageVolumeResponse {})
+        })
+        .await
+    }
+
+    async fn node_publish_volume(
+        &self,
+        request: Request<pb::NodePublishVolumeRequest>,
+    ) -> Answer<pb::NodePublishVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("NodePublishVolume", request.volume_id.clone(), async move {
+            let (volume, target) = (volume(&request.volume_id)?, absolute("target_path", &request.target_path)?);
+            let how = how(request.volume_capability.as_ref(), &request.publish_context, request.readonly)?;
+            if inline::is_asked_for(&request.volume_context) {
+                this.publish_inline(request, how).await?;
+            } else if request.staging_target_path.is_empty() {
+                return Err(Status::failed_precondition("staging_target_path is required: volumes are staged first"));
+            } else {
+                let staging = PathBuf::from(request.staging_target_path);
+                this.in_turn(volume, move |steps, volume| steps.publish(volume, &staging, &target, &how)).await?;
+            }
+            Ok(pb::NodePublishVolumeResponse {})
+        })
+        .await
+    }
+
+    async fn node_unpublish_volume(
+        &self,
+        request: Request<pb::NodeUnpublishVolumeRequest>,
+    ) -> Answer<pb::NodeUnpublishVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("NodeUnpublishVolume", request.volume_id.clone(), async move {
+            let (volume, target) = (volume(&request.volume_id)?, absolute("target_path", &request.target_path)?);
+            if inline::name(&request.volume_id).is_some() {
+                let _turn = this.locks.take(&[&volume]).await?;
+                this.remove_inline(&volume, request.target_path).await?;
+            } else {
+                this.in_turn(volume, move |steps, volume| steps.unpublish(volume, &target)).await?;
+            }
+            Ok(pb::NodeUnpublishVolumeResponse {})
+        })
+        .await
+    }
+
+    async fn node_expand_volume(
+        &self,
+        request: Request<pb::NodeExpandVolumeRequest>,
+    ) -> Answer<pb::NodeExpandVolumeResponse> {
+        let (this, request) = (self.clone(), request.into_inner());
+        to_its_end("NodeExpandVolume", request.volume_id.clone(), async move {
+            let (volume, path) =
+                (volume(&request.volume_id)?, PathBuf::from(required("volume_path", &request.volume_path)?));
+            let least = request.capacity_range.unwrap_or_default().required_bytes.max(0).unsigned_abs();
+            let size = this.in_turn(volume, move |steps, volume| steps.expand(volume, &path, least)).await?;
+            Ok(pb::NodeExpandVolumeResponse { capacity_bytes: size.cast_signed() })
+        })
+        .await
+    }
+
+    async fn node_get_volume_stats(
+        &self,
+        request: Request<pb::NodeGetVolumeStatsRequest>,
+    ) -> Answer<pb::NodeGetVolumeStatsResponse> {
+        let request = request.into_inner();
+        let (volume, path) =
+            (volume(&request.volume_id)?, PathBuf::from(required("volume_path", &request.volume_path)?));
+        let usage = self.blocking(move |steps| steps.usage(&volume, &path)).await?;
+        Ok(Response::new(pb::NodeGetVolumeStatsResponse { usage }))
+    }
+
+    async fn node_get_volume_health(
+        &self,
+        request: Request<pb::NodeGetVolumeHealthRequest>,
+    ) -> Answer<pb::NodeGetVolumeHealthResponse> {
+        let volume_id = request.into_inner().volume_id;
+        let volume = volume(&volume_id)?;
+        let health_statuses = self.blocking(move |steps| steps.health(&volume)).await?;
+        Ok(Response::new(pb::NodeGetVolumeHealthResponse {
+            volume_health: Some(pb::VolumeHealth { volume_id, health_statuses }),
+        }))
+    }
+
+    async fn node_get_storage_health(
+        &self,
+        _: Request<pb::NodeGetStorageHealthRequest>,
+    ) -> Answer<pb::NodeGetStorageHealthResponse> {
+        use pb::StorageHealthErrorType::{StorageDegraded, StorageUnreachable};
+        let found = match self.options.can.frontend {
+            Frontend::Nvmf => None,
+            Frontend::None => {
+                Some((StorageUnreachable, "NoFrontend", "the kernel has neither NVMe/TCP, nor ublk, nor NBD"))
+            }
+            _ => Some((
+                StorageDegraded,
+                "NoNvmeTcp",
+                "without NVMe/TCP volumes are not shared, and do not grow while in use",
+            )),
+        };
+        let entry = found.map(|(kind, reason, message)| pb::node_get_storage_health_response::StorageBackendHealth {
+            status: kind.into(),
+            reason: reason.to_owned(),
+            message: message.to_owned(),
+            volume_capability: None,
+        });
+        Ok(Response::new(pb::NodeGetStorageHealthResponse { backend_health: entry.into_iter().collect() }))
+    }
+}

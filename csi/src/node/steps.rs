@@ -1,0 +1,548 @@
+//! Stage, publish, expand and their ends, as steps on a [`Host`]. The caller has the volume's turn.
+//!
+//! *Flow.* A stage makes the device, opens its encryption, formats it if it is blank, checks and mounts it; a block volume's file
+//! is mounted in the staging path. A publication binds that mount. Each step is taken only if the kernel says that it is missing.
+//!
+//! *Invariants.*
+//! - Nothing is mounted twice at a path, and no volume is staged at two.
+//! - A device is formatted only when it is blank, or holds what an unfinished formatting has left: the Volume is marked before the
+//!   first write of one, and the mark is taken away before anybody gets the volume.
+//! - No device is ended under a mount.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use addax_api::nqn::volume_nqn;
+use tonic::Status;
+
+use super::cluster::Cluster;
+use super::content::{BLANK_HEAD, BLANK_TAIL, Content, Format, SIGNATURES};
+use super::host::{Change, Device, FileChange, FileSystem, Host, Key, Mounted};
+use super::record::{self, Record};
+use crate::capability::Use;
+use crate::parameters::{Context, LUKS_HEADER};
+use crate::pb::VolumeHealthErrorType::{Degraded, Inaccessible};
+use crate::pb::volume_health::VolumeHealthEntry;
+use crate::pb::volume_usage::Unit;
+use crate::{Abilities, Map, Result, pb};
+
+/// Entry of the Secret of an encrypted volume.
+const PASSPHRASE: &str = "passphrase";
+/// Another one: what the passphrase is to replace.
+const PREVIOUS: &str = "previousPassphrase";
+
+/// The passphrase of an encrypted volume, and the one that it replaces.
+#[derive(Clone, Debug)]
+pub struct Passphrases {
+    current: Key,
+    previous: Option<Key>,
+}
+
+impl Passphrases {
+    pub fn of(secrets: &Map) -> Result<Self> {
+        let entry = |name: &str| secrets.get(name).filter(|text| !text.is_empty()).map(|text| Key::new(text));
+        let current = entry(PASSPHRASE).ok_or_else(|| {
+            let hint = "csi.storage.k8s.io/node-stage-secret-name of the StorageClass names the Secret";
+            Status::invalid_argument(format!("an encrypted volume needs the secret {PASSPHRASE}: {hint}"))
+        })?;
+        Ok(Self { previous: entry(PREVIOUS).filter(|previous| *previous != current), current })
+    }
+}
+
+/// What a stage is asked for.
+#[derive(Clone, Debug)]
+pub struct Stage {
+    pub path: PathBuf,
+    pub how: Use,
+    pub mkfs_options: Vec<String>,
+    /// `None` for a volume that is not encrypted.
+    pub passphrases: Option<Passphrases>,
+}
+
+impl Stage {
+    pub fn new(path: PathBuf, how: Use, context: &Map, secrets: &Map) -> Result<Self> {
+        let Context { encrypted, mkfs_options } = Context::parse(context)?;
+        Ok(Self { path, how, mkfs_options, passphrases: encrypted.then(|| Passphrases::of(secrets)).transpose()? })
+    }
+}
+
+pub struct Steps {
+    pub host: Arc<dyn Host>,
+    pub cluster: Arc<dyn Cluster>,
+    pub can: Abilities,
+    /// The folder of the records.
+    pub state: PathBuf,
+}
+
+/// A volume while it is staged.
+struct Staging<'a> {
+    volume: &'a str,
+    wish: &'a Stage,
+    raw: Device,
+    /// The Volume's mark.
+    formatting: Option<String>,
+}
+
+fn mapping_name(volume: &str) -> String {
+    format!("addax-{volume}")
+}
+
+fn mount_options(how: &Use, file_system: FileSystem) -> Vec<String> {
+    // Clones have the UUID of their source; readers on several nodes must not replay a journal.
+    let own = [
+        (file_system == FileSystem::Xfs).then_some("nouuid"),
+        how.read_only.then_some("ro"),
+        how.shared.then_some(match file_system {
+            FileSystem::Ext4 => "noload",
+            FileSystem::Xfs => "norecovery",
+            FileSystem::Btrfs => "rescue=nologreplay",
+        }),
+    ];
+    how.flags.iter().cloned().chain(own.into_iter().flatten().map(str::to_owned)).collect()
+}
+
+/// A refusal that may pass is tried again; the rest is no fault of the request.
+fn failed(error: std::io::Error) -> Status {
+    match error.kind() {
+        std::io::ErrorKind::ConnectionRefused => Status::unavailable(error.to_string()),
+        std::io::ErrorKind::PermissionDenied => Status::permission_denied(error.to_string()),
+        std::io::ErrorKind::TimedOut => Status::deadline_exceeded(error.to_string()),
+        _ => Status::internal(error.to_string()),
+    }
+}
+
+/// A fault point. A debug build with `ADDAX_CSI_DEATHS=FILE` kills itself after every step that the file does not list yet, and lists
+/// it there; release builds have none of this.
+fn done(step: &dyn std::fmt::Debug) {
+    tracing::debug!("{step:?}");
+    if cfg!(debug_assertions)
+        && let Some(file) = std::env::var_os("ADDAX_CSI_DEATHS")
+        && let Ok(listed) = std::fs::read_to_string(&file)
+        && let line = format!("{step:?}\n")
+        && !listed.contains(&line)
+        && std::fs::write(file, listed + &line).is_ok()
+    {
+        let _ = nix::sys::signal::raise(nix::sys::signal::SIGKILL);
+    }
+}
+
+impl Steps {
+    pub(super) fn change(&self, change: Change<'_>) -> Result<()> {
+        self.host.apply(change).map_err(failed)?;
+        done(&change);
+        Ok(())
+    }
+
+    fn mark(&self, staging: &mut Staging<'_>, uuid: Option<String>) -> Result<()> {
+        if staging.formatting != uuid {
+            self.cluster.mark(staging.volume, uuid.as_deref())?;
+            done(&format_args!("Mark {{ from: {:?}, to: {uuid:?} }}", staging.formatting));
+            staging.formatting = uuid;
+        }
+        Ok(())
+    }
+
+    fn load(&self, volume: &str) -> Result<Option<Record>> {
+        Ok(record::load(&self.state, volume)?)
+    }
+
+    fn save(&self, volume: &str, record: &Record) -> Result<()> {
+        if self.load(volume)?.as_ref() == Some(record) {
+            return Ok(());
+        }
+        let text = serde_json::to_string(record).map_err(std::io::Error::from)?;
+        self.change(Change::File(FileChange::Write(&record::file(&self.state, volume), &text)))
+    }
+
+    /// The target paths of a record where something is mounted, and whether each is read-only.
+    fn published<'a>(&self, record: &'a Record) -> Result<Vec<(&'a Path, bool)>> {
+        let mut all = Vec::new();
+        for (path, read_only) in &record.targets {
+            all.extend(self.host.mounted(path)?.map(|_| (path.as_path(), *read_only)));
+        }
+        Ok(all)
+    }
+
+    /// Whether a device is mounted at a path. What an earlier device of the volume has left there is removed, if the path `is_ours`.
+    fn has_mount(&self, path: &Path, device: Option<u64>, is_ours: bool) -> Result<bool> {
+        match self.host.mounted(path)? {
+            None => Ok(false),
+            Some(found) if device.is_some() && found.device == device => Ok(true),
+            Some(_) if is_ours => self.change(Change::Unmount { path }).map(|()| false),
+            Some(_) => Err(Status::failed_precondition(format!("something else is mounted at {}", path.display()))),
+        }
+    }
+
+    pub fn stage(&self, volume: &str, wish: &Stage) -> Result<()> {
+        let (how, old) = (Use { group: None, ..wish.how.clone() }, self.load(volume)?.unwrap_or_default());
+        let record = Record { path: wish.path.clone(), how, ..old.clone() };
+        if old != Record::default() && old != record && self.host.mounted(&old.point())?.is_some() {
+            let said = format!("volume {volume} is staged at {} as {}", old.path.display(), serde_json::json!(old.how));
+            return Err(if old.path == record.path {
+                Status::already_exists(said)
+            } else {
+                Status::failed_precondition(said)
+            });
+        }
+        let (access, raw) = self.attach(volume)?;
+        let (name, point) = (mapping_name(volume), record.point());
+        let mapping = self.host.mapping(&name)?;
+        let is_stale =
+            mapping.as_ref().is_some_and(|(_, under)| under.as_ref().map(|one| one.number) != Some(raw.number));
+        let top = match &wish.passphrases {
+            Some(_) => mapping.as_ref().filter(|_| !is_stale).map(|(device, _)| device.number),
+            None => Some(raw.number),
+        };
+        let is_mounted = self.has_mount(&point, top, old.point() == point)?;
+        self.save(volume, &record)?;
+        if is_stale {
+            self.change(Change::Close { name: &name })?;
+        }
+        if !is_mounted {
+            let read_only = wish.how.read_only && (wish.how.block || wish.how.shared);
+            self.change(Change::Protect { device: &raw.path, read_only })?;
+        }
+        let mut staging = Staging { volume, wish, raw, formatting: access.formatting };
+        let device = match &wish.passphrases {
+            Some(passphrases) => self.decrypt(&mut staging, passphrases)?,
+            None => staging.raw.clone(),
+        };
+        if !is_mounted {
+            self.change(Change::File(FileChange::Folder(&wish.path)))?;
+            if wish.how.block {
+                self.mark(&mut staging, None)?;
+                self.change(Change::File(FileChange::Empty(&point)))?;
+                self.change(Change::Bind { from: &device.path, to: &point })?;
+            } else {
+                self.mount(&mut staging, &device)?;
+            }
+        }
+        // A volume may be larger than its source was, or have grown while no node had it.
+        self.grow(&record, &device)?;
+        self.give_to_group(&wish.path, &wish.how)
+    }
+
+    /// Stages a volume right where its only user wants it. It is formatted also for one who only reads.
+    pub fn stage_alone(&self, volume: &str, wish: &Stage, read_only: bool) -> Result<()> {
+        if read_only && self.host.mounted(&wish.path)?.is_some_and(|found| found.read_only) {
+            return Ok(());
+        }
+        self.stage(volume, wish)?;
+        if read_only { self.change(Change::Restrict { path: &wish.path }) } else { Ok(()) }
+    }
+
+    /// What a device holds. Zeroes are looked for on the raw one, from `offset` on: decrypted they are noise.
+    fn content(&self, device: &Device, raw: &Device, offset: u64) -> Result<Content> {
+        if let Some(known) = Content::signed(&self.host.read(&device.path, 0, SIGNATURES)?) {
+            return Ok(known);
+        }
+        let size = raw.size.saturating_sub(offset);
+        let (head, tail) = (BLANK_HEAD.min(size), BLANK_TAIL.min(size));
+        for (at, length) in [(offset, head), (raw.size - tail, tail)] {
+            if self.host.read(&raw.path, at, length as usize)? != vec![0; length as usize] {
+                return Ok(Content::Unknown);
+            }
+        }
+        Ok(Content::Blank)
+    }
+
+    /// Makes something on a device that holds `found`, if nothing is lost by that; gives what it holds then.
+    fn format(
+        &self,
+        staging: &mut Staging<'_>,
+        found: &Content,
+        wanted: Format,
+        make: impl FnOnce(&str) -> Result<()>,
+    ) -> Result<Format> {
+        let (volume, holds, name) = (staging.volume, found.describe(), wanted.name());
+        if !found.is_disposable(staging.formatting.as_deref()) {
+            return match found {
+                Content::Known(format, _) => Ok(*format),
+                _ => Err(Status::failed_precondition(format!(
+                    "volume {volume} holds {holds}, not {name}: it is left as it is"
+                ))),
+            };
+        }
+        if staging.wish.how.read_only {
+            return Err(Status::failed_precondition(format!(
+                "volume {volume} has no {name} yet, and is read-only here"
+            )));
+        }
+        // The same one again: what an earlier attempt has left must stay known for that.
+        let uuid = staging.formatting.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
+        self.mark(staging, Some(uuid.clone()))?;
+        make(&uuid)?;
+        self.mark(staging, None)?;
+        Ok(wanted)
+    }
+
+    /// The mapping of an encrypted volume.
+    fn decrypt(&self, staging: &mut Staging<'_>, Passphrases { current, previous }: &Passphrases) -> Result<Device> {
+        let (volume, raw, how) = (staging.volume, staging.raw.clone(), &staging.wish.how);
+        let (device, name) = (raw.path.as_path(), &mapping_name(volume));
+        let encrypt = |uuid: &str| self.change(Change::Encrypt { device, uuid, key: current });
+        let holds = self.format(staging, &self.content(&raw, &raw, 0)?, Format::Luks, encrypt)?;
+        if holds != Format::Luks {
+            let holds = holds.name();
+            return Err(Status::failed_precondition(format!(
+                "volume {volume} holds {holds} without encryption: it is left as it is"
+            )));
+        }
+        let mut key = current;
+        if let Some(previous) = previous
+            && self.host.opens(device, previous)?
+        {
+            if how.read_only {
+                key = previous;
+            } else {
+                if !self.host.opens(device, current)? {
+                    self.change(Change::AddKey { device, key: previous, new: current })?;
+                }
+                self.change(Change::RemoveKey { device, key: previous })?;
+            }
+        }
+        if self.host.mapping(name)?.is_none() {
+            let read_only = how.read_only && (how.block || how.shared);
+            self.change(Change::Open { device, name, key, read_only }).map_err(|status| match status.code() {
+                tonic::Code::PermissionDenied => Status::permission_denied(format!(
+                    "the {PASSPHRASE} does not open volume {volume}; after a change, give the old one as {PREVIOUS}"
+                )),
+                _ => status,
+            })?;
+        }
+        self.fitted(volume, &raw)?.ok_or_else(|| Status::internal(format!("the mapping {name} has gone")))
+    }
+
+    /// The volume's mapping, as large as its device allows.
+    fn fitted(&self, volume: &str, raw: &Device) -> Result<Option<Device>> {
+        let name = &mapping_name(volume);
+        if self.host.mapping(name)?.is_some_and(|(mapping, _)| mapping.size + LUKS_HEADER.unsigned_abs() < raw.size) {
+            self.change(Change::Resize { name })?;
+        }
+        Ok(self.host.mapping(name)?.map(|(mapping, _)| mapping))
+    }
+
+    fn mount(&self, staging: &mut Staging<'_>, top: &Device) -> Result<()> {
+        let (volume, Stage { path, how, mkfs_options: options, .. }, device) =
+            (staging.volume, staging.wish, top.path.as_path());
+        let found = self.content(top, &staging.raw, staging.raw.size.saturating_sub(top.size))?;
+        let new = how.file_system.unwrap_or_default();
+        let make = |uuid: &str| self.change(Change::Format { device, file_system: new, uuid, options });
+        let file_system = match self.format(staging, &found, Format::FileSystem(new), make)? {
+            Format::FileSystem(has) if how.file_system.is_none_or(|wanted| wanted == has) => has,
+            has => {
+                let hint = if has == Format::Luks { "encrypted: \"true\"" } else { "that fsType" };
+                let (has, wanted) = (has.name(), new.name());
+                return Err(Status::failed_precondition(format!(
+                    "volume {volume} holds {has}, not {wanted}: it needs {hint}"
+                )));
+            }
+        };
+        self.mark(staging, None)?;
+        // The others check themselves as they are mounted.
+        if file_system == FileSystem::Ext4 && !how.read_only {
+            self.change(Change::Check { device })?;
+        }
+        self.change(Change::Mount { device, path, file_system, options: &mount_options(how, file_system) })
+    }
+
+    fn grow(&self, record: &Record, device: &Device) -> Result<()> {
+        let mounted = self.host.mounted(&record.point())?.filter(|_| !record.how.block && !record.how.read_only);
+        match mounted.and_then(|mounted| mounted.file_system) {
+            Some(file_system) => self.change(Change::Grow { device: &device.path, path: &record.path, file_system }),
+            None => Ok(()),
+        }
+    }
+
+    fn give_to_group(&self, path: &Path, how: &Use) -> Result<()> {
+        how.group.filter(|_| !how.read_only).map_or(Ok(()), |group| self.change(Change::GiveToGroup { path, group }))
+    }
+
+    pub fn unstage(&self, volume: &str, path: &Path) -> Result<()> {
+        let record = self.load(volume)?;
+        if let Some(record) = &record {
+            if record.path != path && self.host.mounted(&record.point())?.is_some() {
+                return Ok(());
+            }
+            if let Some((target, _)) = self.published(record)?.first() {
+                return Err(Status::failed_precondition(format!(
+                    "volume {volume} is still published at {}",
+                    target.display()
+                )));
+            }
+        }
+        let name = &mapping_name(volume);
+        let mapping = self.host.mapping(name)?.map(|(device, _)| device);
+        // Without a record, by its devices.
+        let devices = [
+            mapping.clone(),
+            self.host.namespace(&volume_nqn(volume))?.map(|(device, _)| device),
+            self.host.nbd(volume)?,
+        ];
+        let is_recorded = record.as_ref().is_some_and(|record| record.path == path);
+        let is_ours =
+            |found: &Mounted| is_recorded || devices.iter().flatten().any(|one| found.device == Some(one.number));
+        let block = record::block_point(path);
+        if self.host.mounted(path)?.is_some_and(|found| is_ours(&found)) {
+            self.change(Change::Unmount { path })?;
+        }
+        let is_bound = self.host.mounted(&block)?.is_some_and(|found| is_ours(&found));
+        if is_bound {
+            self.change(Change::Unmount { path: &block })?;
+        }
+        if is_bound || record.as_ref().is_some_and(|record| record.point() == block) {
+            self.change(Change::File(FileChange::Remove(&block)))?;
+        }
+        if mapping.is_some() {
+            self.change(Change::Close { name })?;
+        }
+        self.detach(volume)?;
+        record.map_or(Ok(()), |_| self.change(Change::File(FileChange::Remove(&record::file(&self.state, volume)))))
+    }
+
+    pub fn publish(&self, volume: &str, staging: &Path, target: &Path, how: &Use) -> Result<()> {
+        let refused = |why: String| Status::failed_precondition(format!("volume {volume} {why}"));
+        let not_staged = || refused(format!("is not staged at {} for this use", staging.display()));
+        let record = self.load(volume)?.filter(|record| record.path == staging && record.how.block == how.block);
+        let mut record = record.ok_or_else(not_staged)?;
+        let (point, how) = (record.point(), Use { read_only: how.read_only || record.how.read_only, ..how.clone() });
+        let device = self.host.mounted(&point)?.and_then(|staged| staged.device).ok_or_else(not_staged)?;
+        for (other, read_only) in self.published(&record)? {
+            let (is_same, other) = (other == target, other.display());
+            if is_same && read_only != how.read_only {
+                return Err(Status::already_exists(format!(
+                    "volume {volume} is published at {other} with readonly {read_only}"
+                )));
+            }
+            if !is_same && (how.exclusive || record.how.exclusive) {
+                return Err(refused(format!("is for one pod alone, and published at {other}")));
+            }
+            if how.block && read_only != how.read_only {
+                return Err(refused(format!(
+                    "is published at {other} with readonly {read_only}, which holds for the whole device"
+                )));
+            }
+        }
+        let is_mounted = self.has_mount(target, Some(device), record.targets.contains_key(target))?;
+        record.targets.insert(target.to_owned(), how.read_only);
+        self.save(volume, &record)?;
+        self.give_to_group(&point, &how)?;
+        if how.block {
+            // A read-only mount of a device's file does not keep anybody from writing the device.
+            self.change(Change::Protect { device: &point, read_only: how.read_only })?;
+        }
+        if !is_mounted {
+            self.change(Change::File(if how.block { FileChange::Empty(target) } else { FileChange::Folder(target) }))?;
+            self.change(Change::Bind { from: &point, to: target })?;
+        }
+        if how.read_only && !how.block && self.host.mounted(target)?.is_some_and(|found| !found.read_only) {
+            self.change(Change::Restrict { path: target })?;
+        }
+        Ok(())
+    }
+
+    pub fn unpublish(&self, volume: &str, target: &Path) -> Result<()> {
+        if self.host.mounted(target)?.is_some() {
+            self.change(Change::Unmount { path: target })?;
+        }
+        self.change(Change::File(FileChange::Remove(target)))?;
+        let Some(mut record) = self.load(volume)? else { return Ok(()) };
+        record.targets.remove(target);
+        self.save(volume, &record)
+    }
+
+    /// The record of a volume that is staged or published at a path; else `NOT_FOUND`.
+    fn at(&self, volume: &str, path: &Path) -> Result<Record> {
+        if let Some(record) =
+            self.load(volume)?.filter(|record| record.path == path || record.targets.contains_key(path))
+            && self.host.mounted(&if record.path == path { record.point() } else { path.to_owned() })?.is_some()
+        {
+            return Ok(record);
+        }
+        Err(Status::not_found(format!("volume {volume} is not at {}", path.display())))
+    }
+
+    /// Gives the bytes that its user has.
+    pub fn expand(&self, volume: &str, path: &Path, least: u64) -> Result<u64> {
+        let record = self.at(volume, path)?;
+        let (access, raw) = self.attach(volume)?;
+        if raw.size < access.size {
+            let (has, size) = (raw.size, access.size);
+            let why = "with ublk and NBD it grows when the volume is attached again";
+            return Err(Status::failed_precondition(format!(
+                "the device has {has} of the {size} bytes of {volume}: {why}"
+            )));
+        }
+        let device = self.fitted(volume, &raw)?.unwrap_or(raw);
+        if device.size < least {
+            return Err(Status::out_of_range(format!("volume {volume} has {} bytes, not {least}", device.size)));
+        }
+        self.grow(&record, &device)?;
+        Ok(device.size)
+    }
+
+    pub fn usage(&self, volume: &str, path: &Path) -> Result<Vec<pb::VolumeUsage>> {
+        let record = self.at(volume, path)?;
+        if !record.how.block {
+            return Ok(self.host.usage(path)?);
+        }
+        let device = self.host.device(&record.point())?;
+        let size = device.ok_or_else(|| Status::not_found(format!("the device of volume {volume} has gone")))?.size;
+        Ok(vec![pb::VolumeUsage { total: size.cast_signed(), unit: Unit::Bytes.into(), ..Default::default() }])
+    }
+
+    pub fn health(&self, volume: &str) -> Result<Vec<VolumeHealthEntry>> {
+        let record =
+            self.load(volume)?.ok_or_else(|| Status::not_found(format!("volume {volume} is not staged here")))?;
+        let (staged, connections) = (self.host.mounted(&record.point())?, self.connections(volume)?);
+        let found = match staged {
+            None => Some((Inaccessible, "NotMounted", "it is not mounted at its staging path")),
+            Some(Mounted { device: None, .. }) => {
+                Some((Inaccessible, "DeviceLost", "its device has gone: start its pods again"))
+            }
+            Some(_) if !connections.is_empty() && !connections.iter().any(|one| one.serves) => {
+                Some((Inaccessible, "NoPath", "its engine is not reached: I/O waits"))
+            }
+            Some(Mounted { read_only: true, .. }) if !record.how.block && !record.how.read_only => {
+                Some((Degraded, "ReadOnly", "its file system has become read-only: start its pods again"))
+            }
+            Some(_) => None,
+        };
+        let entry = |(kind, reason, message): (pb::VolumeHealthErrorType, &str, &str)| VolumeHealthEntry {
+            status: kind.into(),
+            reason: reason.to_owned(),
+            message: message.to_owned(),
+        };
+        Ok(found.map(entry).into_iter().collect())
+    }
+
+    /// Freezes the volume's file system, if one is mounted.
+    pub fn freeze(&self, volume: &str) -> Result<()> {
+        let Some(record) = self.load(volume)?.filter(|record| !record.how.block) else { return Ok(()) };
+        // Else it would be the file system of the node that is frozen.
+        if self.host.mounted(&record.path)?.is_some() {
+            self.save(volume, &Record { frozen: true, ..record.clone() })?;
+            self.change(Change::Freeze { path: &record.path })?;
+        }
+        Ok(())
+    }
+
+    /// Thaws it, if this plugin or an earlier one has frozen it.
+    pub fn thaw(&self, volume: &str) -> Result<()> {
+        let Some(record) = self.load(volume)?.filter(|record| record.frozen) else { return Ok(()) };
+        if self.host.mounted(&record.path)?.is_some() {
+            self.change(Change::Thaw { path: &record.path })?;
+        }
+        self.save(volume, &Record { frozen: false, ..record })
+    }
+
+    /// Removes what is left of a volume that was taken from the node without being unstaged, as after a reboot.
+    pub fn tidy(&self, volume: &str) -> Result<()> {
+        let Some(record) = self.load(volume)? else { return Ok(()) };
+        if self.cluster.access(volume)?.is_some_and(|access| access.is_published) {
+            return Ok(());
+        }
+        record.targets.keys().try_for_each(|target| self.unpublish(volume, target))?;
+        self.unstage(volume, &record.path)
+    }
+}

@@ -1,0 +1,291 @@
+//! The steps on a simulated machine, which itself panics at a double mount and at the formatting of data.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use addax_api::nqn::volume_nqn;
+use addax_api::volume::Endpoint;
+use tonic::Code;
+
+use super::cluster::{Access, Cluster};
+use super::content::Format;
+use super::host::{FileSystem, HostKeys, Key};
+use super::simulated::{Disk, Layer, Machine};
+use super::steps::{Stage, Steps};
+use crate::capability::Use;
+use crate::{Abilities, Map, Result};
+
+const SIZE: u64 = 64 << 20;
+const OTHER: &str = "00000000-0000-0000-0000-000000000001";
+
+struct OneVolume(Arc<Machine>, Mutex<Access>);
+
+impl Cluster for OneVolume {
+    fn access(&self, _: &str) -> Result<Option<Access>> {
+        Ok(Some(self.1.lock().unwrap().clone()))
+    }
+
+    fn keys(&self) -> Result<HostKeys> {
+        Ok(HostKeys { own: Some(Key::new("first")), controller: None })
+    }
+
+    fn mark(&self, _: &str, uuid: Option<&str>) -> Result<()> {
+        self.1.lock().unwrap().formatting = uuid.map(str::to_owned);
+        Ok(self.0.state().point("Mark")?)
+    }
+}
+
+struct Scene {
+    machine: Arc<Machine>,
+    cluster: Arc<OneVolume>,
+    steps: Steps,
+    wish: Stage,
+    target: PathBuf,
+    _folder: tempfile::TempDir,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Call {
+    Stage,
+    Publish,
+    Unpublish,
+    Unstage,
+    /// A stage with a new passphrase.
+    Rotate,
+}
+
+fn map(entries: &[(&str, &str)]) -> Map {
+    entries.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()
+}
+
+impl Scene {
+    fn new(block: bool, encrypted: bool) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let machine = Arc::new(Machine::new(|_| ("uuid".to_owned(), SIZE)));
+        let endpoint = Some(Endpoint { nqn: volume_nqn("v"), uuid: "uuid".into(), trsvcid: 1, ..Endpoint::default() });
+        let access = Access { is_published: true, endpoint, size: SIZE, formatting: None };
+        let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
+        let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
+        let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: folder.path().into() };
+        let (how, context) = (
+            Use { block, group: (!block).then_some(7), ..Use::default() },
+            map(&[("encrypted", &encrypted.to_string())]),
+        );
+        let wish = Stage::new(folder.path().join("staging"), how, &context, &map(&[("passphrase", "old")])).unwrap();
+        Self { machine, cluster, steps, wish, target: folder.path().join("target"), _folder: folder }
+    }
+
+    fn stage_with(&self, secrets: &[(&str, &str)]) -> Result<()> {
+        let context = map(&[("encrypted", &self.wish.passphrases.is_some().to_string())]);
+        self.steps.stage("v", &Stage::new(self.wish.path.clone(), self.wish.how.clone(), &context, &map(secrets))?)
+    }
+
+    fn call(&self, call: Call) -> Result<()> {
+        let reader = Use { read_only: true, ..self.wish.how.clone() };
+        match call {
+            Call::Stage => self.steps.stage("v", &self.wish),
+            Call::Rotate => self.stage_with(&[("passphrase", "new"), ("previousPassphrase", "old")]),
+            Call::Publish => self.steps.publish("v", &self.wish.path, &self.target, &reader),
+            Call::Unpublish => self.steps.unpublish("v", &self.target),
+            Call::Unstage => self.steps.unstage("v", &self.wish.path),
+        }
+    }
+
+    fn calls(&self, calls: &[Call]) {
+        calls.iter().for_each(|call| self.call(*call).unwrap());
+    }
+
+    fn disk<T>(&self, look: impl FnOnce(&mut Disk) -> T) -> T {
+        look(self.machine.state().disks.entry(volume_nqn("v")).or_default())
+    }
+
+    /// What must hold when a call has been answered well.
+    fn check(&self, call: Call) {
+        let (is_protected, passphrases) = self.disk(|disk| (disk.read_only, disk.passphrases.clone()));
+        let state = self.machine.state();
+        match call {
+            Call::Stage | Call::Rotate => {
+                assert_eq!((state.mounts.len(), state.connections.len()), (1, 1));
+                assert_eq!(self.cluster.1.lock().unwrap().formatting, None);
+                assert!(call == Call::Stage || self.wish.passphrases.is_none() || passphrases == [Key::new("new")]);
+            }
+            Call::Publish => {
+                assert!(if self.wish.how.block { is_protected } else { state.mounts[&self.target].read_only })
+            }
+            Call::Unpublish => assert!(!state.mounts.contains_key(&self.target) && !self.target.exists()),
+            Call::Unstage => {
+                assert!(state.is_clean(), "{state:?}");
+                assert_eq!(self.wish.path.read_dir().map_or(0, Iterator::count), 0);
+                assert!(!self.steps.state.join("v.json").exists());
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Then {
+    Retry,
+    /// The pod has gone meanwhile, and comes back.
+    Undo,
+    Reboot,
+}
+
+#[test]
+fn a_death_at_any_fault_point_is_made_good_by_a_retry_also_after_an_undo_or_a_reboot() {
+    const LIFE: [Call; 6] = [Call::Stage, Call::Publish, Call::Unpublish, Call::Unstage, Call::Rotate, Call::Unstage];
+    let (mut names, mut deaths) = (BTreeSet::new(), 0);
+    for (block, encrypted) in [(false, false), (false, true), (true, false), (true, true)] {
+        let unharmed = Scene::new(block, encrypted);
+        unharmed.calls(&LIFE);
+        let points = unharmed.machine.changes();
+        for (fatal, then) in
+            (1..=points.len()).flat_map(|at| [Then::Retry, Then::Undo, Then::Reboot].map(|then| (at, then)))
+        {
+            let scene = Scene::new(block, encrypted);
+            scene.machine.state().fatal = Some(fatal);
+            for call in LIFE {
+                if let Err(death) = scene.call(call) {
+                    assert!(
+                        death.message().contains("killed"),
+                        "{death:?} after a death at {fatal} of {points:?}, {then:?}"
+                    );
+                    deaths += 1;
+                    match then {
+                        Then::Retry => {}
+                        Then::Reboot => scene.machine.state().reboot(),
+                        Then::Undo => {
+                            scene.calls(&[Call::Unpublish, Call::Unstage]);
+                            scene.check(Call::Unstage);
+                        }
+                    }
+                    if call == Call::Publish && !matches!(then, Then::Retry) {
+                        scene.calls(&[Call::Stage]);
+                    }
+                    scene.calls(&[call]);
+                }
+                scene.check(call);
+            }
+        }
+        assert!(deaths >= 3 * points.len());
+        names.extend(points);
+    }
+    println!("{deaths} deaths at {names:?}");
+    let all = "AddKey Begun Bind Check Close Connect Disconnect Encrypt File Format GiveToGroup Grow HalfMade Mark Mount Open \
+               Protect RemoveKey Restrict Unmount";
+    assert_eq!(Vec::from_iter(names).join(" "), all);
+}
+
+#[test]
+fn what_holds_anything_is_never_formatted() {
+    let made = |format| Layer::Made(format, OTHER.to_owned(), true);
+    let (xfs, luks) = (made(Format::FileSystem(FileSystem::Xfs)), made(Format::Luks));
+    for (encrypted, outer, inner, said) in [
+        (false, Layer::Noise, Layer::Zeroes, "data of no known format"),
+        (true, Layer::Noise, Layer::Zeroes, "data of no known format"),
+        (true, luks.clone(), Layer::Noise, "data of no known format"),
+        (false, xfs.clone(), Layer::Zeroes, "holds xfs, not ext4"),
+        (true, xfs, Layer::Zeroes, "xfs without encryption"),
+        (false, luks, Layer::Zeroes, "needs encrypted"),
+    ] {
+        let mut scene = Scene::new(false, encrypted);
+        scene.wish.how.file_system = Some(FileSystem::Ext4);
+        scene.disk(|disk| {
+            *disk = Disk { outer, inner, used: true, passphrases: vec![Key::new("old")], read_only: false }
+        });
+        let refusal = scene.call(Call::Stage).unwrap_err();
+        assert!(refusal.code() == Code::FailedPrecondition && refusal.message().contains(said), "{refusal:?}");
+    }
+}
+
+#[test]
+fn a_mark_that_was_left_does_not_cover_what_somebody_else_has_made_since() {
+    let scene = Scene::new(false, false);
+    scene.cluster.mark("v", Some(&uuid::Uuid::nil().to_string())).unwrap();
+    let outer = Layer::Made(Format::FileSystem(FileSystem::Btrfs), OTHER.to_owned(), true);
+    scene.disk(|disk| *disk = Disk { outer, used: true, ..Disk::default() });
+    scene.calls(&[Call::Stage]);
+    scene.check(Call::Stage);
+}
+
+#[test]
+fn a_wrong_passphrase_opens_nothing() {
+    let scene = Scene::new(false, true);
+    scene.calls(&[Call::Stage, Call::Unstage]);
+    assert_eq!(
+        scene.stage_with(&[("passphrase", "a"), ("previousPassphrase", "b")]).unwrap_err().code(),
+        Code::PermissionDenied
+    );
+    assert_eq!(scene.stage_with(&[]).unwrap_err().code(), Code::InvalidArgument);
+    assert!(scene.machine.state().mounts.is_empty());
+}
+
+#[test]
+fn a_volume_is_staged_once_and_stays_while_it_is_published() {
+    let scene = Scene::new(false, false);
+    assert_eq!(scene.call(Call::Publish).unwrap_err().code(), Code::FailedPrecondition);
+    scene.calls(&[Call::Stage, Call::Publish]);
+    let elsewhere = Stage { path: scene.target.with_extension("2"), ..scene.wish.clone() };
+    assert_eq!(scene.steps.stage("v", &elsewhere).unwrap_err().code(), Code::FailedPrecondition);
+    let otherwise = Stage { how: Use { read_only: true, ..Use::default() }, ..scene.wish.clone() };
+    assert_eq!(scene.steps.stage("v", &otherwise).unwrap_err().code(), Code::AlreadyExists);
+    assert_eq!(
+        scene.steps.publish("v", &scene.wish.path, &scene.target, &scene.wish.how).unwrap_err().code(),
+        Code::AlreadyExists
+    );
+    assert_eq!(scene.call(Call::Unstage).unwrap_err().code(), Code::FailedPrecondition);
+    scene.steps.unstage("v", &elsewhere.path).unwrap();
+    scene.steps.tidy("v").unwrap();
+    assert_eq!(scene.machine.state().mounts.len(), 2);
+}
+
+#[test]
+fn the_device_follows_its_engine_and_ends_when_the_volume_is_taken_away() {
+    let scene = Scene::new(false, true);
+    scene.calls(&[Call::Stage, Call::Publish]);
+    let lose = || scene.machine.state().connections[0].serves = false;
+    let mend = || scene.steps.ailing().unwrap().iter().for_each(|volume| scene.steps.mend(volume).unwrap());
+    let health = || scene.steps.health("v").unwrap().into_iter().map(|entry| entry.reason).collect::<String>();
+    lose();
+    assert_eq!(health(), "NoPath");
+    scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap().trsvcid = 2;
+    mend();
+    mend();
+    assert!(scene.machine.changes().ends_with(&["Connect".into(), "Disconnect".into()]));
+    assert_eq!((health().as_str(), scene.machine.state().connections[0].to.trsvcid), ("", 2));
+    let keys = HostKeys { own: Some(Key::new("second")), controller: None };
+    scene.steps.rekey(&keys).unwrap();
+    assert_eq!(scene.machine.state().connections[0].keys, keys);
+    lose();
+    scene.cluster.1.lock().unwrap().is_published = false;
+    mend();
+    assert!(scene.machine.state().connections.is_empty());
+    scene.steps.tidy("v").unwrap();
+    scene.check(Call::Unstage);
+}
+
+#[test]
+fn mount_and_mapping_of_a_device_that_has_gone_are_replaced() {
+    for (block, encrypted) in [(false, false), (false, true), (true, false)] {
+        let scene = Scene::new(block, encrypted);
+        scene.calls(&[Call::Stage]);
+        scene.machine.state().connections[0].serves = false;
+        scene.cluster.1.lock().unwrap().is_published = false;
+        scene.steps.mend("v").unwrap();
+        scene.cluster.1.lock().unwrap().is_published = true;
+        scene.calls(&[Call::Stage, Call::Publish]);
+        assert_eq!(scene.machine.changes().iter().filter(|name| *name == "Unmount").count(), 1);
+    }
+}
+
+#[test]
+fn what_a_dead_plugin_has_frozen_is_thawed() {
+    let scene = Scene::new(false, false);
+    scene.calls(&[Call::Stage]);
+    let fatal = scene.machine.changes().len() + 2;
+    scene.machine.state().fatal = Some(fatal);
+    scene.steps.freeze("v").unwrap_err();
+    assert_eq!(scene.machine.state().frozen.len(), 1);
+    scene.steps.thaw("v").unwrap();
+    assert!(scene.machine.state().frozen.is_empty());
+}

@@ -1,0 +1,130 @@
+//! The API as the driver uses it: every request with a deadline, every failure as a status of gRPC.
+
+use std::fmt::{Debug, Display};
+use std::time::Duration;
+
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use kube::{Api, Client, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use crate::Result;
+
+/// Bounds one request.
+const REQUEST: Duration = Duration::from_secs(30);
+/// Bounds one wait for the managers.
+const PATIENCE: Duration = Duration::from_secs(100);
+
+/// A kind of Addax's namespace.
+pub trait Kind:
+    Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned
+{
+}
+
+impl<K> Kind for K where
+    K: Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>
+        + Clone
+        + Debug
+        + Serialize
+        + DeserializeOwned
+{
+}
+
+/// The objects of Addax's namespace.
+#[derive(Clone)]
+pub struct Objects(pub Client);
+
+impl Objects {
+    pub fn api<K: Kind>(&self) -> Api<K> {
+        Api::namespaced(self.0.clone(), addax_api::NAMESPACE)
+    }
+
+    /// The object of a name that may be anything.
+    pub async fn find<K: Kind>(&self, name: &str) -> Result<Option<K>> {
+        if !name.split('.').all(|part| addax_api::name::validate_label("name", part, 253).is_ok()) {
+            return Ok(None);
+        }
+        ask(self.api::<K>().get_opt(name)).await
+    }
+
+    pub async fn get<K: Kind>(&self, name: &str) -> Result<K> {
+        self.find(name).await?.ok_or_else(|| absent::<K>(name))
+    }
+
+    /// Those that a selector of labels chooses; all for an empty one.
+    pub async fn list<K: Kind>(&self, labels: &str) -> Result<Vec<K>> {
+        let chosen = if labels.is_empty() { ListParams::default() } else { ListParams::default().labels(labels) };
+        Ok(ask(self.api::<K>().list(&chosen)).await?.items)
+    }
+
+    pub async fn create<K: Kind>(&self, object: &K) -> Result<K> {
+        ask(self.api::<K>().create(&PostParams::default(), object)).await
+    }
+
+    /// Merges; `ABORTED` when the patch names a version that the object has no more.
+    pub async fn patch<K: Kind>(&self, name: &str, patch: Value) -> Result<K> {
+        ask(self.api::<K>().patch(name, &PatchParams::default(), &Patch::Merge(patch))).await
+    }
+
+    /// Asks for the deletion of an object, if it is there.
+    pub async fn delete<K: Kind>(&self, name: &str) -> Result<()> {
+        match ask(self.api::<K>().delete(name, &DeleteParams::default())).await {
+            Err(status) if status.code() != Code::NotFound => Err(status),
+            _ => Ok(()),
+        }
+    }
+}
+
+pub fn absent<K: Kind>(name: &str) -> Status {
+    Status::not_found(format!("there is no {} {name:?} in Addax", K::kind(&())))
+}
+
+pub fn is_deleting(object: &impl Resource) -> bool {
+    object.meta().deletion_timestamp.is_some()
+}
+
+async fn ask<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+    match tokio::time::timeout(REQUEST, request).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(kube::Error::Api(status))) => {
+            let code = match status.code {
+                400 | 422 => Code::InvalidArgument,
+                404 => Code::NotFound,
+                409 => Code::Aborted,
+                _ => Code::Unavailable,
+            };
+            Err(Status::new(code, status.message.clone()))
+        }
+        Ok(Err(error)) => Err(Status::unavailable(format!("the API server cannot be reached: {error}"))),
+        Err(_) => Err(Status::unavailable(format!("the API server gives no answer in {} s", REQUEST.as_secs()))),
+    }
+}
+
+/// The pauses between looks at something that is waited for: the longer it takes, the longer they are.
+pub struct Patience {
+    began: Instant,
+    limit: Duration,
+}
+
+impl Patience {
+    pub fn new() -> Self {
+        Self::of(PATIENCE)
+    }
+
+    pub fn of(limit: Duration) -> Self {
+        Self { began: Instant::now(), limit }
+    }
+
+    /// Pauses, or gives up with what is still in the way.
+    pub async fn pause(&self, why: impl Display) -> Result<()> {
+        let waited = self.began.elapsed();
+        if waited > self.limit {
+            return Err(Status::deadline_exceeded(format!("after {} s: {why}", self.limit.as_secs())));
+        }
+        tokio::time::sleep((waited / 8).clamp(Duration::from_millis(20), Duration::from_secs(1))).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,34 @@
+//! The socket of a plugin.
+//!
+//! *When things fail.* The socket that an earlier plugin has left is replaced; any other file is not.
+
+use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use tokio::net::UnixListener;
+use tokio_stream::wrappers::UnixListenerStream;
+use tonic::service::Routes;
+
+use crate::identity::Identity;
+use crate::pb::identity_server::IdentityServer;
+
+/// The path in `unix:///PATH`.
+///
+/// # Errors
+/// Says what is allowed.
+pub fn parse_endpoint(text: &str) -> Result<PathBuf, String> {
+    let path = text.strip_prefix("unix://").filter(|path| path.starts_with('/'));
+    path.map(PathBuf::from).ok_or_else(|| format!("{text:?}: unix:///PATH is allowed"))
+}
+
+/// Serves these services and the identity, until it is dropped.
+pub async fn serve(socket: &Path, services: Routes) -> io::Result<()> {
+    if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
+        std::fs::remove_file(socket)?;
+    }
+    let connections = UnixListenerStream::new(UnixListener::bind(socket)?);
+    tracing::info!(socket = %socket.display(), "serving");
+    let router = tonic::transport::Server::builder().add_routes(services.add_service(IdentityServer::new(Identity)));
+    router.serve_with_incoming(connections).await.map_err(io::Error::other)
+}
