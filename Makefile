@@ -23,7 +23,7 @@ FETCHING = $(shell grep -rlE 'python::|guest::|RealApi' tests/tests | cut -d/ -f
 SIMULATIONS = planted seeds holds product store
 OTHERS = $(filter-out $(SIMULATIONS) runs instructions,$(call tests_of,control/* spdk-engine/* csi hugepages perf proto))
 
-.PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions \
+.PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions csi-sanity csi-guest \
 	simulations bench-control bench-attach bench-qos bench-attack fuzz-nvme faults deaths coverage guest-latest
 
 help: ## this list
@@ -88,6 +88,12 @@ guest: setup programs ## the real-Linux-kernel tests alone
 
 guest-latest: setup programs build ## TLS and frontends on Debian's latest kernel, with what 6.12 cannot do
 	ADDAX_LATEST_KERNEL=1 ADDAX_BIN_DIR=$(TARGET)/release $(TEST) --test guest_tls --test guest_frontends -- --test-threads=1 --include-ignored
+
+csi-sanity: setup programs ## CSI conformance alone: on simulated machines, then with a real Linux kernel
+	$(TEST) --test csi -- sanity_passes --include-ignored --nocapture --test-threads=1
+
+csi-guest: setup programs ## the CSI node plugin on a real Linux kernel: file systems, encryption, deaths, moves, ublk and NBD
+	$(TEST) --test csi -- --ignored --skip sanity_passes --nocapture --test-threads=1
 
 k8s: setup programs ## the suites on a real kube-apiserver alone
 	$(TEST) --test 'k8s*' --test controllers -- --test-threads=1

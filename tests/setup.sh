@@ -27,6 +27,9 @@ need nsenter util-linux
 need faketime faketime
 need socat socat
 need keyctl keyutils
+need cryptsetup cryptsetup-bin
+need mkfs.btrfs btrfs-progs
+need nbd-client nbd-client
 # The guest's shell must not need libraries, so another build of the same program will not do.
 dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing busybox-static"

@@ -32,6 +32,11 @@ const MODULES: &[&str] = &[
     "ublk_drv",
     "tls",
     "aesni-intel",
+    "btrfs",
+    "dm-crypt",
+    "xts",
+    "algif_skcipher",
+    "nbd",
 ];
 
 /// Host programs in every image.

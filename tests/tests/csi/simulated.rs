@@ -1,0 +1,155 @@
+//! The controller as a process, and node plugins in this one, on simulated machines. Cluster, engines and copies are real.
+
+use std::process::Command;
+use std::sync::Arc;
+
+use addax_api::access::Frontend;
+use addax_api::nqn::{csi_host_nqn, volume_nqn};
+use addax_csi::node::simulated::Machine;
+use addax_csi::{Abilities, node};
+use addax_proto::csi_v1 as pb;
+use e2e::objects::Objects;
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use pb::volume_capability::access_mode::Mode;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+
+use crate::calls::{Kubelet, MIB, Orchestrator, capability, inline, map, of_snapshot, of_volume, writer};
+use crate::sanity;
+
+/// Starts a node's plugin, at the socket of this name.
+fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, Arc<Machine>) {
+    let (kubeconfig, socket) = (of.cluster.dir().join("kubeconfig"), of.folder.path().join(socket));
+    // Its runtime must not end inside another one.
+    let objects: &Objects = Box::leak(Box::new(Objects::of(&kubeconfig).unwrap()));
+    let machine = Arc::new(Machine::new(move |nqn| {
+        let volume = objects.get(&format!("volumes/{}", &nqn[volume_nqn("").len()..]));
+        (volume["metadata"]["uid"].as_str().unwrap().to_owned(), volume["status"]["config"]["size"].as_u64().unwrap())
+    }));
+    let can = Abilities { frontend: Frontend::Nvmf, multipath: true, keys: true, max_volumes: sanity::MAX_VOLUMES };
+    let state = of.folder.path().join(format!("{node}-state"));
+    let options =
+        node::Options { node: node.to_owned(), state: state.clone(), can, ephemeral_max_size: Some(64 * MIB) };
+    let (host, endpoint) = (machine.clone(), format!("unix://{}", socket.display()));
+    of.runtime.spawn(async move {
+        let file = Kubeconfig::read_from(kubeconfig).unwrap();
+        let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await.unwrap();
+        node::run(&socket, config.try_into().unwrap(), host, options, CancellationToken::new()).await.unwrap();
+    });
+    (of.kubelet(&endpoint, &state), machine)
+}
+
+#[test]
+fn sanity_passes() {
+    if !e2e::kube::is_available() {
+        return;
+    }
+    let (program, of) = (sanity::program(), Orchestrator::start());
+    plugin(&of, "node-1", "node");
+    let run =
+        Command::new("sh").arg("-c").arg(sanity::script(&program, of.folder.path(), "mount", false)).output().unwrap();
+    assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
+    sanity::judge(&String::from_utf8_lossy(&run.stdout));
+    of.nothing_is_left();
+}
+
+#[test]
+fn snapshots_outlive_their_volume_and_what_cannot_be_leaves_nothing() {
+    let of = Orchestrator::start();
+    let code = |name, mib, parameters, source| {
+        of.create_from(name, mib, &writer(""), parameters, source).err().map(|why| why.code())
+    };
+    let capacity = of.answer(of.controller().get_capacity(pb::GetCapacityRequest::default())).unwrap();
+    let largest = capacity.maximum_volume_size.unwrap() / MIB;
+    assert!((1024..4096).contains(&largest), "{largest}");
+    assert_eq!(code("large", largest + 64, &[], None), Some(Code::ResourceExhausted));
+    assert_eq!(code("many", 16, &[("numberOfReplicas", "4")], None), Some(Code::ResourceExhausted));
+    assert_eq!(code("odd", 16, &[("minInSync", "4")], None), Some(Code::InvalidArgument));
+    of.nothing_is_left();
+
+    let source = of.create("source", 16, "", &[("numberOfReplicas", "2"), ("recurringJobs", "nightly")]);
+    assert_eq!(code("source", 16, &[], None), Some(Code::AlreadyExists));
+    assert_eq!(of.expand(&source, 8192).unwrap_err().code(), Code::ResourceExhausted);
+    let mutable_parameters = map(&[("numberOfReplicas", "3"), ("writeIops", "700")]);
+    let modify =
+        pb::ControllerModifyVolumeRequest { volume_id: "source".into(), mutable_parameters, ..Default::default() };
+    of.answer(of.controller().controller_modify_volume(modify)).unwrap();
+    let labels = json!({"labels": {"recurring-job.addax.io/nightly": "enabled"}});
+    of.objects.until(
+        "volumes/source",
+        json!({"metadata": labels, "spec": {"numberOfReplicas": 3, "qos": {"writeIops": 700}}}),
+    );
+    assert_eq!(of.expand(&source, 32).unwrap(), 32 * MIB);
+
+    // As a controller leaves it that dies before it knows whether the file system stayed frozen.
+    let labels = json!({"addax.io/csi-purpose": "snapshot"});
+    let left =
+        of.objects.create("snapshots/kept", json!({"metadata": {"labels": labels}, "spec": {"volume": "source"}}));
+    assert_eq!(of.snapshot("kept", "source").size_bytes, 32 * MIB);
+    assert_ne!(of.objects.get("snapshots/kept")["metadata"]["uid"], left["metadata"]["uid"]);
+    of.objects.status("volumes/source", json!({"state": "detached"}));
+
+    assert_eq!(code("linked", 32, &[("cloneMode", "linked")], of_volume("source")), None);
+    of.delete("source").unwrap();
+    assert_eq!(code("late", 32, &[], of_volume("source")), Some(Code::NotFound));
+    assert_eq!(code("other", 32, &[("encrypted", "true")], of_snapshot("kept")), Some(Code::InvalidArgument));
+    assert_eq!(code("restored", 48, &[], of_snapshot("kept")), None);
+    let listed = of.answer(of.controller().list_volumes(pb::ListVolumesRequest::default())).unwrap().entries;
+    assert_eq!(
+        listed.into_iter().map(|entry| entry.volume.unwrap().volume_id).collect::<Vec<_>>(),
+        ["linked", "restored"]
+    );
+    of.delete_snapshot("kept").unwrap();
+    of.delete("linked").unwrap();
+    of.delete("restored").unwrap();
+    of.nothing_is_left();
+}
+
+#[test]
+fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
+    let of = Orchestrator::start();
+    let ((one, first), (two, second)) = (plugin(&of, "node-1", "one"), plugin(&of, "node-2", "two"));
+    let (a, b) = (of.create("a", 16, "", &[]), of.create("b", 16, "", &[]));
+    one.start(&a);
+    two.start(&b);
+    assert_eq!(of.attach(&a, "node-2").unwrap_err().code(), Code::FailedPrecondition);
+    assert_eq!(two.stage(&a).unwrap_err().code(), Code::FailedPrecondition);
+    assert_eq!(of.delete("a").unwrap_err().code(), Code::FailedPrecondition);
+    let secrets = json!({csi_host_nqn("node-1"): "addax-csi-node-1"});
+    assert_eq!(of.objects.get("engines/a-e")["spec"]["terms"]["hostSecrets"], secrets);
+
+    let group = of.group("both", &["a", "b"]).unwrap();
+    assert!(group.ready_to_use && group.snapshots.len() == 2);
+    assert_eq!(of.group("both", &["b", "a"]).unwrap(), group);
+    assert_eq!(of.group("both", &["a"]).unwrap_err().code(), Code::AlreadyExists);
+    for machine in [first, second] {
+        assert_eq!(machine.changes().iter().filter(|name| ["Freeze", "Thaw"].contains(&name.as_str())).count(), 2);
+    }
+    assert_eq!(of.delete_snapshot(&group.snapshots[0].snapshot_id).unwrap_err().code(), Code::InvalidArgument);
+    two.stop(&b);
+
+    let shared = of.create_from("shared", 16, &capability("block", Mode::MultiNodeMultiWriter), &[], None).unwrap();
+    one.start(&shared);
+    two.start(&shared);
+    assert_eq!(of.group("raw", &["a", "shared"]).unwrap_err().code(), Code::FailedPrecondition);
+    let request = pb::ControllerGetVolumeRequest { volume_id: "shared".into() };
+    let status = of.answer(of.controller().controller_get_volume(request)).unwrap().status.unwrap();
+    assert_eq!(status.published_node_ids, ["node-1", "node-2"]);
+    one.stop(&shared);
+    of.objects.until(
+        "engines/shared-e",
+        json!({"spec": {"nodeID": "node-2"}, "status": {"allowedHosts": [csi_host_nqn("node-2")]}}),
+    );
+    two.stop(&shared);
+    one.stop(&a);
+
+    assert_eq!(one.publish(&inline(65)).unwrap_err().code(), Code::InvalidArgument);
+    one.publish(&inline(32)).unwrap();
+    one.publish(&inline(32)).unwrap();
+    assert_eq!(one.total(&inline(32)), 32 * MIB);
+    one.unpublish(&inline(32)).unwrap();
+    ["a", "b", "shared"].into_iter().for_each(|id| of.delete(id).unwrap());
+    of.delete_group("both");
+    of.nothing_is_left();
+}
