@@ -102,7 +102,8 @@ impl Use {
             _ if self.block => 1,
             FileSystem::Ext4 => 16,
             FileSystem::Xfs => 300,
-            FileSystem::Btrfs => 128,
+            // The kernel resizes none that is smaller, and every stage asks it to.
+            FileSystem::Btrfs => 256,
         }
     }
 }
