@@ -29,6 +29,7 @@ fn manager_behind(link: &Link, cluster: &LocalCluster, objects: &Objects, node: 
         ca_pem: read("ca.crt"),
         cert_pem: read(&format!("{node}.crt")),
         key_pem: read(&format!("{node}.key")),
+        server_name: None,
     };
     let agent_address = objects.get(&format!("nodes/{node}"))["status"]["agentAddress"].as_str().unwrap().to_owned();
     let (node, namespace) = (node.to_owned(), addax_api::NAMESPACE.to_owned());

@@ -7,12 +7,16 @@ use crate::types::is_default;
 
 /// `spec.csi.driver` of PersistentVolumes whose `volumeHandle` is the name of a Volume.
 pub const CSI_DRIVER: &str = "csi.addax.io";
-/// The label of the pod of a node's agent; its value is the node. A drain may evict that pod only when the node can go.
+/// The label of the pod that stands for a node's agent; its value is the node. A drain may evict that pod only when the node can go.
 pub const LABEL_AGENT_OF: &str = "addax.io/agent-of";
 /// The ConfigMap whose entries are chosen for the settings of the same names.
 pub const SETTINGS_CONFIG_MAP: &str = "addax-settings";
 /// The name of the webhooks' Service, of their Secret, and of both their configurations.
 pub const WEBHOOK: &str = "addax-webhook";
+/// The PodTemplate of the pods with [`LABEL_AGENT_OF`], and how their names begin.
+pub const GUARD: &str = "addax-guard";
+/// The Secret with the certificate that managers and agents in pods show each other, and the name in that certificate.
+pub const NODE_TLS: &str = "addax-node";
 /// The field manager of what managers write.
 pub const FIELD_MANAGER: &str = "addax-manager";
 

@@ -7,6 +7,7 @@ mod csi;
 mod demo;
 mod doctor;
 mod output;
+mod restart;
 mod serve;
 mod support_bundle;
 mod telemetry;
@@ -186,7 +187,13 @@ enum Command {
         /// A name or IP address by which that calls them, beside the Service's; may be repeated.
         #[arg(long, value_name = "NAME", requires = "webhook")]
         webhook_name: Vec<String>,
+        /// Size of a sparse file under --dir that a new node gets as its first disk; it gets none unless given.
+        #[arg(long, value_parser = output::parse_size, requires = "address")]
+        disk_size: Option<i64>,
     },
+    /// Keep what the chart cannot: the nodes' certificate, and the pods that hold drains back.
+    #[command(after_help = "Example: addax steward --kubeconfig admin.conf")]
+    Steward,
 }
 
 #[derive(Debug, Args)]
@@ -202,6 +209,18 @@ struct AgentArgs {
     /// One more argument for the data plane; may be repeated.
     #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true)]
     data_plane_arg: Vec<String>,
+    /// Processors of the data plane: a mask (0x3) or a list in brackets ([0,2-3]); one unless given.
+    #[arg(long, value_name = "MASK", conflicts_with = "data_plane_socket")]
+    cores: Option<String>,
+    /// Its memory for I/O buffers; 64 unless given, 1024 for a stock one.
+    #[arg(long, value_name = "MIB", conflicts_with = "data_plane_socket")]
+    memory_mib: Option<u32>,
+    /// Take that from hugepages.
+    #[arg(long, conflicts_with = "data_plane_socket")]
+    hugepages: bool,
+    /// Run the agent as a child, and again whenever it ends: the end of a container would be that of the data plane too.
+    #[arg(long)]
+    keep: bool,
 }
 
 fn main() -> ExitCode {
@@ -211,6 +230,7 @@ fn main() -> ExitCode {
         Command::Agent(_) => Some("addax-agent"),
         Command::Manager { .. } => Some("addax-manager"),
         Command::Csi { .. } => Some("addax-csi"),
+        Command::Steward => Some("addax-steward"),
         _ => None,
     };
     // One provider for all of TLS; the error only says that it is set already.
@@ -306,14 +326,25 @@ async fn run(cli: Cli) -> Result<()> {
         }
         Command::Csi { verb } => csi::run(verb, layout.ok(), cli.kubeconfig.as_deref()).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
+        Command::Steward => serve::steward(cli.kubeconfig.as_deref()).await,
+        Command::Agent(AgentArgs { keep: true, .. }) => restart::keep().await,
         Command::Agent(args) => {
-            let AgentArgs { node, data_plane, data_plane_socket, data_plane_arg } = args;
-            let given = DataPlaneArgs { program: data_plane, args: data_plane_arg, socket: data_plane_socket };
+            let AgentArgs {
+                node,
+                data_plane: program,
+                data_plane_socket: socket,
+                data_plane_arg: args,
+                cores,
+                memory_mib,
+                hugepages,
+                keep: _,
+            } = args;
+            let given = DataPlaneArgs { program, args, socket, cores, memory_mib, hugepages };
             serve::agent(&layout?, &node, cli.kubeconfig.as_deref(), given).await
         }
-        Command::Manager { node, metrics, webhook, webhook_name: names } => {
+        Command::Manager { node, metrics, webhook, webhook_name: names, disk_size } => {
             let webhook = webhook.map(|listen| addax_manager::webhook::WebhookConfig { listen, names });
-            serve::manager(&layout?, &node, cli.kubeconfig.as_deref(), metrics, webhook).await
+            serve::manager(&layout?, &node, cli.kubeconfig.as_deref(), metrics, webhook, disk_size).await
         }
     }
 }

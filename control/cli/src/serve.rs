@@ -1,6 +1,7 @@
 //! The programs of a node and of a local cluster: API server, agent, manager, by the cluster's layout or by their arguments.
 //!
-//! *When things fail.* Each ends with an error that says what it could not start. SIGTERM and SIGINT end them in order.
+//! *When things fail.* Each ends with an error that says what it could not start. SIGTERM and SIGINT end them in order. When
+//! the files of `--tls-dir` have changed, manager and agent end in the same way and begin anew in the same process.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster;
 use crate::cluster::layout::Layout;
 use crate::cluster::pki::{self, Identity};
+use crate::restart::Renewal;
 
 /// Memory for I/O buffers of a local cluster's data planes, in MiB.
 const ENGINE_MEMORY_MIB: u32 = 64;
@@ -31,6 +33,12 @@ pub struct DataPlaneArgs {
     pub args: Vec<String>,
     /// The socket of one that somebody else runs.
     pub socket: Option<PathBuf>,
+    /// Its processors, as its `-m` takes them.
+    pub cores: Option<String>,
+    /// Its memory for I/O buffers.
+    pub memory_mib: Option<u32>,
+    /// Whether that is taken from hugepages.
+    pub hugepages: bool,
 }
 
 /// Where a manager serves its metrics, if at all.
@@ -60,8 +68,12 @@ pub struct NodeArgs {
     #[arg(long, value_name = "IP:PORT", requires = "tls_dir")]
     address: Option<SocketAddr>,
     /// Folder with ca.crt, tls.crt and tls.key: what managers and agents show each other. tls.crt names the IP address.
+    /// Files that are replaced are in use within some seconds.
     #[arg(long, value_name = "FOLDER", requires = "address")]
     tls_dir: Option<PathBuf>,
+    /// The name that the certificates of all nodes carry in the stead of their addresses.
+    #[arg(long, value_name = "NAME", requires = "tls_dir")]
+    tls_name: Option<String>,
     /// Port of NVMe/TCP at that IP address. Volumes with processes of their own take those behind it.
     #[arg(long, default_value_t = 4420, requires = "address")]
     data_port: u16,
@@ -84,10 +96,7 @@ struct Site {
 impl Site {
     async fn of(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>) -> Result<Self> {
         if let Some((agent, tls_dir)) = args.address.zip(args.tls_dir.as_ref()) {
-            let client = match kubeconfig {
-                Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await?,
-                None => kube::Client::try_default().await.context("no --kubeconfig is given, and this is no pod")?,
-            };
+            let client = client_of_pod(kubeconfig).await?;
             let (data_port, metrics_port, identity) =
                 (args.data_port, cluster::layout::metrics_port(), Identity::of(tls_dir, "tls"));
             return Ok(Self {
@@ -115,6 +124,21 @@ impl Site {
             disk_size: Some(cluster.disk_size),
         })
     }
+}
+
+/// A client by the kubeconfig, or as the pod that this runs in.
+async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
+    match kubeconfig {
+        Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await,
+        None => kube::Client::try_default().await.context("no --kubeconfig is given, and this is no pod"),
+    }
+}
+
+/// Runs the steward.
+pub async fn steward(kubeconfig: Option<&Path>) -> Result<()> {
+    let client = client_of_pod(kubeconfig).await?;
+    on_signals()?.run_until_cancelled(addax_manager::steward::run(&client)).await;
+    Ok(())
 }
 
 /// Cancelled by SIGTERM or SIGINT.
@@ -155,7 +179,10 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
 pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, given: DataPlaneArgs) -> Result<()> {
     let Site { agent, data_port, identity, client, index, data_plane, .. } = Site::of(layout, args, kubeconfig).await?;
     let name = args.node.as_str();
-    std::fs::create_dir_all(layout.run()).with_context(|| format!("make {}", layout.run().display()))?;
+    let renewal = Renewal::of(args.tls_dir.as_deref())?;
+    for folder in [layout.run(), layout.disk_file(name).with_file_name("")] {
+        std::fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
+    }
     let bundled = std::env::current_exe()?.with_file_name(ENGINE);
     let chosen = given.program.or(data_plane).unwrap_or(bundled);
     let is_bundled = chosen.file_name().is_some_and(|name| name == ENGINE);
@@ -172,9 +199,9 @@ pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, 
             program: given.socket.is_none().then_some(chosen),
             address: SocketAddr::new(agent.ip(), data_port),
             rpc_socket: given.socket.unwrap_or_else(|| layout.engine_socket(name)),
-            cores: format!("[{}]", index % processors),
-            memory_mib: if is_bundled { ENGINE_MEMORY_MIB } else { STOCK_MEMORY_MIB },
-            hugepages: false,
+            cores: given.cores.unwrap_or_else(|| format!("[{}]", index % processors)),
+            memory_mib: given.memory_mib.unwrap_or(if is_bundled { ENGINE_MEMORY_MIB } else { STOCK_MEMORY_MIB }),
+            hugepages: given.hugepages,
             extra_args,
         },
         runtime_dir: layout.node_dir(name).join("agent"),
@@ -182,11 +209,10 @@ pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, 
             ca: identity.ca,
             cert: identity.cert,
             key: identity.key,
-            server_name: None,
+            server_name: args.tls_name.clone(),
         }),
     };
-    let shutdown = on_signals()?;
-    addax_agent::Agent::run(config, client, shutdown).await.context("agent")
+    renewal.run(async |shutdown| addax_agent::Agent::run(config, client, shutdown).await.context("agent")).await
 }
 
 /// Runs a node's manager.
@@ -196,23 +222,24 @@ pub async fn manager(
     kubeconfig: Option<&Path>,
     metrics: Option<MetricsAddress>,
     webhook: Option<WebhookConfig>,
+    first_disk: Option<i64>,
 ) -> Result<()> {
     let Site { agent, metrics_port, identity, client, disk_size, .. } = Site::of(layout, args, kubeconfig).await?;
+    let renewal = Renewal::of(args.tls_dir.as_deref())?;
     let (ca_pem, cert_pem, key_pem) = identity.read()?;
     let disk = |size| addax_api::node::DiskSpec::file(&layout.disk_file(&args.node).to_string_lossy(), size);
     let config = addax_manager::ManagerConfig {
         node: args.node.clone(),
         agent_address: agent.to_string(),
-        default_disk: disk_size.map(|size| ("disk-1".to_owned(), disk(size))),
+        default_disk: disk_size.or(first_disk).map(|size| ("disk-1".to_owned(), disk(size))),
         client,
         webhook,
-        tls: Some(addax_manager::TlsFiles { ca_pem, cert_pem, key_pem }),
+        tls: Some(addax_manager::TlsFiles { ca_pem, cert_pem, key_pem, server_name: args.tls_name.clone() }),
         namespace: addax_api::NAMESPACE.to_owned(),
         metrics: match metrics {
             None => Some(SocketAddr::new(agent.ip(), metrics_port)),
             Some(MetricsAddress(address)) => address,
         },
     };
-    let shutdown = on_signals()?;
-    addax_manager::Manager::run(config, shutdown).await.context("manager")
+    renewal.run(async |shutdown| addax_manager::Manager::run(config, shutdown).await.context("manager")).await
 }

@@ -30,6 +30,7 @@ mod datastore;
 mod lease;
 pub mod metrics;
 mod queue;
+pub mod steward;
 mod tls;
 pub mod webhook;
 

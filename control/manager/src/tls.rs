@@ -13,6 +13,8 @@ pub struct TlsFiles {
     pub cert_pem: String,
     /// The key of the certificate.
     pub key_pem: String,
+    /// The name that agents' certificates must carry; `None`: the address they are reached at.
+    pub server_name: Option<String>,
 }
 
 impl std::fmt::Debug for TlsFiles {
@@ -24,8 +26,9 @@ impl std::fmt::Debug for TlsFiles {
 
 impl TlsFiles {
     pub(crate) fn client(&self) -> ClientTlsConfig {
-        ClientTlsConfig::new()
+        let config = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(&self.ca_pem))
-            .identity(Identity::from_pem(&self.cert_pem, &self.key_pem))
+            .identity(Identity::from_pem(&self.cert_pem, &self.key_pem));
+        self.server_name.iter().fold(config, |config, name| config.domain_name(name))
     }
 }

@@ -13,7 +13,12 @@ pub fn certificates() -> anyhow::Result<TlsFiles> {
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let certificate = params.signed_by(&key, &authority)?;
-    Ok(TlsFiles { ca_pem: authority.pem(), cert_pem: certificate.pem(), key_pem: key.serialize_pem() })
+    Ok(TlsFiles {
+        ca_pem: authority.pem(),
+        cert_pem: certificate.pem(),
+        key_pem: key.serialize_pem(),
+        server_name: None,
+    })
 }
 
 /// A server that wants clients of the authority.

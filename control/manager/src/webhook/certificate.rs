@@ -1,4 +1,5 @@
-//! The webhooks' certificate: made, rotated and announced by whichever manager comes first.
+//! The webhooks' certificate: made, rotated and announced by whichever manager comes first. The [steward](crate::steward) keeps that
+//! of the nodes in the same way.
 //!
 //! The Secret holds three certificates, each its own authority: the previous one, the one that is shown, and the next. API
 //! servers are told to trust all three. A rotation moves them up by one, so what is shown afterwards has been trusted for a whole
@@ -34,15 +35,15 @@ use crate::queue::delay;
 /// Between rotations. A certificate is valid for four: one in each place, and one for being late.
 const PERIOD: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// How often the date is looked at.
-const LOOK: Duration = Duration::from_secs(3600);
+pub(crate) const LOOK: Duration = Duration::from_secs(3600);
 /// Of one round of reading and writing.
-const DEADLINE: Duration = Duration::from_secs(30);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// The entries of the Secret.
 #[derive(Clone, Debug, Default)]
-struct Entries(BTreeMap<String, ByteString>);
+pub(crate) struct Entries(BTreeMap<String, ByteString>);
 
 impl Entries {
     fn text(&self, key: &str) -> String {
@@ -92,14 +93,16 @@ impl Entries {
             ("names", names.join(" ")),
             ("rotate-at", now.checked_add(PERIOD)?.to_string()),
         ];
-        Ok(Some(Self(entries.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))).into())))
+        let mut new = Self(entries.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))).into());
+        new.0.insert("ca.crt".to_owned(), ByteString(new.trusted().into_bytes()));
+        Ok(Some(new))
     }
 }
 
 /// A certificate and its key, in PEM.
 fn make(names: &[String], now: Timestamp) -> Result<(String, String), Failure> {
     let mut params = CertificateParams::new(names)?;
-    params.distinguished_name.push(DnType::CommonName, WEBHOOK);
+    params.distinguished_name.push(DnType::CommonName, "addax");
     // Another clock may be behind.
     params.not_before = std::time::SystemTime::from(now.checked_sub(SignedDuration::from_hours(24))?).into();
     params.not_after = std::time::SystemTime::from(now.checked_add(PERIOD * 4)?).into();
@@ -144,23 +147,28 @@ pub(super) async fn keep(
     tokio::join!(futures::future::join_all(watches), rounds);
 }
 
+/// The entries of a Secret, made or rotated first if that is due.
+pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Result<Entries, Failure> {
+    let (secrets, params) = (Api::<Secret>::namespaced(client.clone(), NAMESPACE), PostParams::default());
+    let mut secret = secrets.get_opt(name).await?.unwrap_or_default();
+    let entries = Entries(secret.data.take().unwrap_or_default());
+    let Some(new) = entries.renewed(names, Timestamp::now())? else { return Ok(entries) };
+    secret.data = Some(new.0.clone());
+    match secret.metadata.name.replace(name.to_owned()) {
+        Some(_) => secrets.replace(name, &params, &secret).await?,
+        None => secrets.create(&params, &secret).await?,
+    };
+    tracing::info!(secret = name, "there is a new certificate");
+    Ok(new)
+}
+
 async fn round(
     client: &Client,
     names: &[String],
     trusting: &[(Foreign, &str)],
     tls: &watch::Sender<Option<TlsAcceptor>>,
 ) -> Result<(), Failure> {
-    let (secrets, params) = (Api::<Secret>::namespaced(client.clone(), NAMESPACE), PostParams::default());
-    let mut secret = secrets.get_opt(WEBHOOK).await?.unwrap_or_default();
-    let mut entries = Entries(secret.data.take().unwrap_or_default());
-    if let Some(new) = entries.renewed(names, Timestamp::now())? {
-        (secret.data, entries) = (Some(new.0.clone()), new);
-        match secret.metadata.name.replace(WEBHOOK.to_owned()) {
-            Some(_) => secrets.replace(WEBHOOK, &params, &secret).await?,
-            None => secrets.create(&params, &secret).await?,
-        };
-        tracing::info!("the webhooks have a new certificate");
-    }
+    let (entries, params) = (renew(client, WEBHOOK, names).await?, PostParams::default());
     tls.send_replace(entries.acceptor("tls"));
     let trusted = json!(ByteString(entries.trusted().into_bytes()));
     for (kind, name) in trusting {
