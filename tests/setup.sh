@@ -13,6 +13,7 @@ need nvme nvme-cli
 need mke2fs e2fsprogs
 need fio fio
 need openssl openssl
+need dpkg-shlibdeps dpkg-dev
 need pkg-config pkg-config
 pkg-config --exists openssl 2>/dev/null || missing="$missing libssl-dev"
 need python3 python3
@@ -45,6 +46,13 @@ fi
 if [ -n "$missing" ]; then
 	# shellcheck disable=SC2086  # a list of words
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
+fi
+# Debian has no Helm. Without it the chart's tests say that they are skipped.
+if ! command -v helm >/dev/null && command -v micromamba >/dev/null; then
+	folder=$(mktemp -d)
+	{ micromamba create -q -y -p "$folder/helm" -c conda-forge kubernetes-helm=4.2 >/dev/null &&
+		install "$folder/helm/bin/helm" /usr/local/bin; } || echo "helm could not be installed" >&2
+	rm -r "$folder"
 fi
 # Unpacked, not installed: the package of older releases would start a server.
 if ! command -v promtool >/dev/null; then

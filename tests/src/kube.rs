@@ -3,11 +3,11 @@
 //! The programs are built from their Go modules (`realapi/` beside this crate's sources) on first use and kept in the
 //! cache folder under a name made from everything that the build reads. Both listen on loopback only, keep their
 //! data in a folder that goes with the handle, and are killed when it is dropped. Whoever holds the token in the
-//! kubeconfig may do everything.
+//! kubeconfig may do everything. One that is started [as a cluster's](RealApi::start_strict) holds everybody else to their roles.
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -117,7 +117,7 @@ fn linker_args() -> Result<String> {
 #[derive(Debug)]
 pub struct RealApi {
     // Processes come first: they end before their folder goes.
-    controllers: Option<Process>,
+    helpers: Vec<Process>,
     apiserver: Process,
     etcd: Process,
     folder: TempDir,
@@ -130,10 +130,23 @@ impl RealApi {
     /// # Errors
     /// When the programs cannot be built, or do not come up in time; with their logs.
     pub async fn start() -> Result<Self> {
+        Self::begin(false, None).await
+    }
+
+    /// The same as a cluster has it: with roles, service accounts and their admission, and a record of
+    /// [refusals](Self::refusals). It listens at `address`, or on loopback.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_strict(address: Option<SocketAddr>) -> Result<Self> {
+        Self::begin(true, address).await
+    }
+
+    async fn begin(is_strict: bool, address: Option<SocketAddr>) -> Result<Self> {
         let programs = tokio::task::spawn_blocking(programs).await.context("the build was cut short")??;
         let mut tries = 1;
         loop {
-            let mut api = Self::spawn(&programs)?;
+            let mut api = Self::spawn(&programs, is_strict, address)?;
             match api.wait_until_ready().await {
                 Ok(()) => return Ok(api),
                 // A program that ended may have lost its port to another one.
@@ -143,13 +156,14 @@ impl RealApi {
         }
     }
 
-    fn spawn(programs: &Path) -> Result<Self> {
+    fn spawn(programs: &Path, is_strict: bool, address: Option<SocketAddr>) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let [client, peer, secure] = free_ports()?;
         let etcd = spawn_etcd(&programs.join("etcd"), folder.path(), client, peer)?;
-        let apiserver = spawn_apiserver(&programs.join("kube-apiserver"), folder.path(), client, secure)?;
-        let api = Self { controllers: None, apiserver, etcd, folder, server: format!("https://127.0.0.1:{secure}") };
-        fs::write(api.kubeconfig(), api.kubeconfig_text())?;
+        let address = address.unwrap_or((Ipv4Addr::LOCALHOST, secure).into());
+        let apiserver = spawn_apiserver(&programs.join("kube-apiserver"), folder.path(), client, address, is_strict)?;
+        let api = Self { helpers: Vec::new(), apiserver, etcd, folder, server: format!("https://{address}") };
+        fs::write(api.kubeconfig(), api.kubeconfig_text(TOKEN))?;
         Ok(api)
     }
 
@@ -159,15 +173,47 @@ impl RealApi {
     /// # Errors
     /// When it cannot be started.
     pub fn start_controllers(&mut self) -> Result<()> {
-        let mut command = Command::new(programs()?.join("kube-controller-manager"));
-        command.arg("--kubeconfig").arg(self.kubeconfig());
-        command.args([
-            "--controllers=garbagecollector,namespace,disruption,pv-protection",
+        self.start_these_controllers("garbagecollector,namespace,disruption,pv-protection")
+    }
+
+    /// The same with a choice of controllers, as `--controllers` takes it.
+    ///
+    /// # Errors
+    /// When it cannot be started.
+    pub fn start_these_controllers(&mut self, choice: &str) -> Result<()> {
+        let args = [
             "--leader-elect=false",
             "--secure-port=0",
-        ]);
-        self.controllers = Some(Process::spawn("kube-controller-manager", command, self.folder.path())?);
+            "--root-ca-file=certificates/apiserver.crt",
+            "--controllers",
+            choice,
+        ];
+        self.start_helper("kube-controller-manager", &programs()?, &args)
+    }
+
+    /// Starts a program of `folder` with the kubeconfig. It ends with the server.
+    ///
+    /// # Errors
+    /// When it cannot be started.
+    pub fn start_helper(&mut self, name: &'static str, folder: &Path, args: &[&str]) -> Result<()> {
+        let mut command = Command::new(folder.join(name));
+        command.arg("--kubeconfig").arg(self.kubeconfig()).args(args);
+        self.helpers.push(Process::spawn(name, command, self.folder.path())?);
         Ok(())
+    }
+
+    /// What service accounts have asked a strict server for, and their roles do not allow.
+    ///
+    /// # Errors
+    /// When it is not strict.
+    pub fn refusals(&self) -> Result<Vec<String>> {
+        let log = fs::read_to_string(self.folder.path().join("audit.log"))?;
+        // The last line may be half written.
+        let events = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let refused = events.filter(|event| event["annotations"]["authorization.k8s.io/decision"] == "forbid");
+        Ok(refused
+            .map(|event| format!("{} {} {}", event["user"]["username"], event["verb"], event["requestURI"]))
+            .collect())
     }
 
     async fn wait_until_ready(&mut self) -> Result<()> {
@@ -220,14 +266,14 @@ impl RealApi {
         self.etcd.runs() && self.apiserver.runs()
     }
 
-    /// JSON, which is YAML too.
-    fn kubeconfig_text(&self) -> String {
+    /// A kubeconfig for whoever has this token; JSON, which is YAML too.
+    pub fn kubeconfig_text(&self, token: &str) -> String {
         // The server makes this file at its start: its own certificate, then the authority that signed it.
         let authority = self.folder.path().join("certificates/apiserver.crt");
         json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "e2e",
             "clusters": [{"name": "e2e", "cluster": {"server": self.server, "certificate-authority": authority}}],
-            "users": [{"name": "e2e", "user": {"token": TOKEN}}],
+            "users": [{"name": "e2e", "user": {"token": token}}],
             "contexts": [{"name": "e2e", "context": {"cluster": "e2e", "user": "e2e"}}],
         })
         .to_string()
@@ -303,7 +349,7 @@ fn spawn_etcd(program: &Path, folder: &Path, client: u16, peer: u16) -> Result<P
     Process::spawn("etcd", command, folder)
 }
 
-fn spawn_apiserver(program: &Path, folder: &Path, etcd: u16, port: u16) -> Result<Process> {
+fn spawn_apiserver(program: &Path, folder: &Path, etcd: u16, address: SocketAddr, is_strict: bool) -> Result<Process> {
     let tokens = folder.join("tokens.csv");
     fs::write(&tokens, format!("{TOKEN},e2e,e2e,system:masters\n"))?;
     let key = folder.join("service-account.key");
@@ -319,22 +365,38 @@ fn spawn_apiserver(program: &Path, folder: &Path, etcd: u16, port: u16) -> Resul
         .arg("--service-account-signing-key-file")
         .arg(&key)
         .arg(format!("--etcd-servers=http://127.0.0.1:{etcd}"))
-        .arg(format!("--secure-port={port}"))
+        .arg(format!("--secure-port={}", address.port()))
+        .args(["--bind-address", "--advertise-address"].map(|option| format!("{option}={}", address.ip())))
         .args([
             "--service-account-issuer=https://kubernetes.default.svc",
-            "--authorization-mode=AlwaysAllow",
-            "--bind-address=127.0.0.1",
-            "--advertise-address=127.0.0.1",
             "--endpoint-reconciler-type=none",
             "--service-cluster-ip-range=10.0.0.0/24",
-            // No controller makes service accounts here, and the controllers of Addax come as they will.
-            "--disable-admission-plugins=ServiceAccount",
+            // The controllers of Addax come as they will.
             "--enable-priority-and-fairness=false",
         ]);
+    if is_strict {
+        let rules =
+            json!([{"level": "Metadata", "userGroups": ["system:serviceaccounts"], "omitStages": ["RequestReceived"]}]);
+        let policy = json!({"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": rules});
+        fs::write(folder.join("audit.json"), policy.to_string())?;
+        command.args([
+            "--authorization-mode=RBAC",
+            "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
+            "--allow-privileged",
+            "--audit-policy-file=audit.json",
+            "--audit-log-path=audit.log",
+            // There is neither a kube-proxy nor a DNS.
+            "--enable-aggregator-routing",
+            "--kubelet-preferred-address-types=InternalIP",
+        ]);
+    } else {
+        // No controller makes service accounts here.
+        command.args(["--authorization-mode=AlwaysAllow", "--disable-admission-plugins=ServiceAccount"]);
+    }
     Process::spawn("kube-apiserver", command, folder)
 }
 
-/// Makes the key that signs service account tokens. Nobody asks for one, but the server insists.
+/// Makes the key that signs service account tokens.
 fn make_key(path: &Path) -> Result<()> {
     let output = Command::new("openssl")
         // `genpkey` would write PKCS #8, in which the server finds no public key.

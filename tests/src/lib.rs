@@ -10,6 +10,7 @@ pub mod disk_image;
 pub mod door;
 pub mod engine;
 pub mod guest;
+pub mod helm;
 pub mod kube;
 pub mod kubectl;
 pub mod load;

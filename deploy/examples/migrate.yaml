@@ -1,0 +1,24 @@
+# Copies the files of the claim `first`, of any class, into the new claim `moved`. Nothing else may write to `first` meanwhile.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: { name: moved }
+spec:
+  storageClassName: addax
+  accessModes: [ReadWriteOnce]
+  resources: { requests: { storage: 2Gi } }
+---
+apiVersion: batch/v1
+kind: Job
+metadata: { name: migrate }
+spec:
+  template:
+    spec:
+      restartPolicy: Never
+      containers:
+        - name: copy
+          image: docker.io/library/busybox:1.37
+          command: [sh, -ec, "cp -a /old/. /new && sync && diff -r /old /new"]
+          volumeMounts: [{ name: old, mountPath: /old, readOnly: true }, { name: new, mountPath: /new }]
+      volumes:
+        - { name: old, persistentVolumeClaim: { claimName: first } }
+        - { name: new, persistentVolumeClaim: { claimName: moved } }

@@ -1,0 +1,125 @@
+{{/* Names are fixed: programs find each other's objects by them, and a cluster has one Addax. */}}
+
+{{/* Metadata of an object of the namespace, by its name. */}}
+{{- define "addax.metadata" -}}
+name: {{ . }}
+namespace: addax-system
+labels: { app.kubernetes.io/part-of: addax }
+{{- end }}
+
+{{/* Labels of pods, by the name of their workload. */}}
+{{- define "addax.podLabels" -}}
+{ app.kubernetes.io/name: {{ . }}, app.kubernetes.io/part-of: addax }
+{{- end }}
+
+{{/* Takes the root and the image's name. */}}
+{{- define "addax.image" -}}
+{{- $root := first . -}}
+image: "{{ $root.Values.image.registry }}/{{ last . }}:{{ $root.Values.image.tag | default $root.Chart.AppVersion }}"
+imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+{{- end }}
+
+{{- define "addax.pullSecrets" -}}
+imagePullSecrets: [{{ range .Values.image.pullSecrets }}{ name: {{ quote . }} }, {{ end }}]
+{{- end }}
+
+{{/* Takes the root, and `nodes` or `controllers` of the values. */}}
+{{- define "addax.placement" -}}
+nodeSelector: {{ toJson (last .).selector }}
+tolerations: {{ toJson (last .).tolerations }}
+priorityClassName: {{ quote (last .).priorityClassName }}
+{{ include "addax.pullSecrets" (first .) }}
+{{- end }}
+
+{{/* Of a container that needs nothing of its node: Kubernetes' standard "restricted", and no file to write. */}}
+{{- define "addax.restricted" -}}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+  seccompProfile: { type: RuntimeDefault }
+{{- end }}
+
+{{- define "addax.env" -}}
+- { name: ADDAX_LOG, value: {{ quote .Values.log.filter }} }
+- { name: ADDAX_LOG_FORMAT, value: {{ .Values.log.format }} }
+{{- with .Values.log.otlpEndpoint }}
+- { name: OTEL_EXPORTER_OTLP_ENDPOINT, value: {{ quote . }} }
+{{- end }}
+- { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+- { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+- { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+{{- end }}
+
+{{/* What manager and agent are both told. */}}
+{{- define "addax.nodeArgs" -}}
+- --node=$(NODE_NAME)
+- --address=$(HOST_IP):{{ .Values.ports.agent }}
+- --data-port={{ .Values.ports.data }}
+- --dir={{ .Values.stateDir }}
+- --tls-dir=/etc/addax/tls
+- --tls-name=addax-node
+{{- end }}
+
+{{/* The entries are named, so that pods wait for them, and do not get the next key. */}}
+{{- define "addax.tlsVolume" -}}
+- name: tls
+  secret:
+    secretName: {{ .Values.tls.existingSecret | default "addax-node" }}
+    defaultMode: 288 # 0440
+    items: [{ key: ca.crt, path: ca.crt }, { key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }]
+{{- end }}
+
+{{/* "true" or nothing. Takes the root, a choice, and the API that `auto` asks for. */}}
+{{- define "addax.chosen" -}}
+{{- $choice := toString (index . 1) -}}
+{{- if or (eq $choice "true") (and (eq $choice "auto") ((first .).Capabilities.APIVersions.Has (last .))) }}true{{ end -}}
+{{- end }}
+
+{{- define "addax.snapshots" -}}
+{{ include "addax.chosen" (list . .Values.csi.snapshots "snapshot.storage.k8s.io/v1") }}
+{{- end }}
+
+{{- define "addax.groupSnapshots" -}}
+{{ include "addax.chosen" (list . .Values.csi.groupSnapshots "groupsnapshot.storage.k8s.io/v1") }}
+{{- end }}
+
+{{/* A service account, bound to the Role of its name. */}}
+{{- define "addax.account" -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "addax.metadata" . | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "addax.metadata" . | nindent 2 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ . }} }
+subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
+{{- end }}
+
+{{/* Binds a service account to the ClusterRole of its name. */}}
+{{- define "addax.clusterBinding" -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: { name: {{ . }} }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ . }} }
+subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
+{{- end }}
+
+{{/* Takes the root, a key of `sidecars`, and more arguments. */}}
+{{- define "addax.sidecar" -}}
+{{- $root := first . -}}
+- name: {{ index . 1 }}
+  image: {{ get $root.Values.sidecars (index . 1) }}
+  imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+  args: {{ prepend (slice . 2) "--csi-address=/csi/csi.sock" | toJson }}
+  resources: {{ toJson $root.Values.csi.resources }}
+{{- end }}
+
+{{/* A map with its values as strings; `quote` alone would write a million as 1e+06. */}}
+{{- define "addax.texts" -}}
+{ {{- range $key, $value := . }} {{ quote $key }}: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }},{{ end }} }
+{{- end }}

@@ -1,0 +1,71 @@
+{{- if ne .Release.Namespace "addax-system" }}
+{{- fail (printf "namespace: '%s' must be 'addax-system'" .Release.Namespace) }}
+{{- end }}
+{{ include "addax.account" "addax-agent" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "addax.metadata" "addax-agent" | nindent 2 }}
+rules:
+  # It changes records by compare-and-swap, and nothing else.
+  - { apiGroups: [addax.io], resources: [volumes], verbs: [get] }
+  - { apiGroups: [addax.io], resources: [volumes/status], verbs: [update] }
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{- include "addax.metadata" "addax-agent" | nindent 2 }}
+spec:
+  selector: { matchLabels: { app.kubernetes.io/name: addax-agent } }
+  updateStrategy: { type: {{ .Values.agent.updateStrategy }} }
+  template:
+    metadata: { labels: {{ include "addax.podLabels" "addax-agent" }} }
+    spec:
+      serviceAccountName: addax-agent
+      {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
+      # Hosts and other nodes must find a new pod's volumes at the address of the old one.
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      # A new pod must see whether the data plane of the old one is really gone, before it starts another beside it.
+      hostPID: true
+      containers:
+        - name: agent
+          {{- include "addax.image" (list . "addax-node") | nindent 10 }}
+          args:
+            - agent
+            - --keep
+            {{- include "addax.nodeArgs" . | nindent 12 }}
+            - --memory-mib={{ .Values.agent.memoryMiB }}
+            {{- with .Values.agent.cores }}
+            - --cores={{ . }}
+            {{- end }}
+            {{- if .Values.agent.hugepages }}
+            - --hugepages
+            {{- end }}
+          env: {{- include "addax.env" . | nindent 12 }}
+          # It opens the node's block devices, uses io_uring (which the runtimes' seccomp profiles refuse), locks its buffers
+          # in memory, and trims file systems.
+          securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
+          {{- $resources := deepCopy .Values.agent.resources }}
+          {{- if .Values.agent.hugepages }}
+          {{- $resources = merge $resources (dict "limits" (dict "hugepages-2Mi" (printf "%vMi" .Values.agent.memoryMiB))) }}
+          {{- end }}
+          resources: {{ toJson $resources }}
+          # No probe of liveness: its failure would kill a data plane that serves.
+          readinessProbe: { tcpSocket: { port: {{ .Values.ports.agent }} } }
+          volumeMounts:
+            - { name: tls, mountPath: /etc/addax/tls, readOnly: true }
+            - { name: state, mountPath: {{ quote .Values.stateDir }} }
+            - { name: dev, mountPath: /dev }
+            - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: HostToContainer }
+            {{- range $place, $folder := .Values.agent.diskFolders }}
+            - { name: disks-{{ $place }}, mountPath: {{ quote $folder }}, mountPropagation: HostToContainer }
+            {{- end }}
+      volumes:
+        {{- include "addax.tlsVolume" . | nindent 8 }}
+        - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
+        - { name: dev, hostPath: { path: /dev, type: Directory } }
+        # Where the file systems are that it trims.
+        - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }
+        {{- range $place, $folder := .Values.agent.diskFolders }}
+        - { name: disks-{{ $place }}, hostPath: { path: {{ quote $folder }}, type: DirectoryOrCreate } }
+        {{- end }}

@@ -1,0 +1,102 @@
+{{- $snapshots := include "addax.snapshots" . }}
+{{- $groups := include "addax.groupSnapshots" . -}}
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata: { name: csi.addax.io }
+spec:
+  attachRequired: true
+  podInfoOnMount: true
+  fsGroupPolicy: File
+  seLinuxMount: true
+  volumeLifecycleModes: [Persistent{{ if .Values.csi.ephemeralMaxSize }}, Ephemeral{{ end }}]
+---
+{{ include "addax.account" "addax-csi-controller" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "addax.metadata" "addax-csi-controller" | nindent 2 }}
+rules:
+  - { apiGroups: [addax.io], resources: [snapshots, volumes], verbs: [get, list, create, patch, delete] }
+  - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [get, list, patch] }
+  - { apiGroups: [addax.io], resources: [nodes], verbs: [get, list] }
+  - { apiGroups: [addax.io], resources: [engines], verbs: [get] }
+  - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
+  # By which node plugins register.
+  - { apiGroups: [""], resources: [secrets], verbs: [get] }
+  # The sidecars' elections.
+  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
+---
+{{ include "addax.clusterBinding" "addax-csi-controller" }}
+---
+# What the sidecars need. Secrets of other namespaces are read by kubelets alone.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: addax-csi-controller }
+rules:
+  - { apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete] }
+  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, update] }
+  - { apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch] }
+  - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
+  - { apiGroups: ["", events.k8s.io], resources: [events], verbs: [create, update, patch] }
+  - { apiGroups: [storage.k8s.io], resources: [csinodes, storageclasses, volumeattributesclasses], verbs: [get, list, watch] }
+  - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch] }
+  - { apiGroups: [storage.k8s.io], resources: [volumeattachments/status], verbs: [patch] }
+  # The provisioner looks at these two whether or not there is a snapshotter.
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list] }
+  {{- if $snapshots }}
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [watch, update, patch] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch] }
+  {{- if $groups }}
+  - { apiGroups: [groupsnapshot.storage.k8s.io], resources: [volumegroupsnapshotclasses], verbs: [get, list, watch] }
+  - { apiGroups: [groupsnapshot.storage.k8s.io], resources: [volumegroupsnapshotcontents], verbs: [get, list, watch, update, patch] }
+  - { apiGroups: [groupsnapshot.storage.k8s.io], resources: [volumegroupsnapshotcontents/status], verbs: [update, patch] }
+  {{- end }}
+  {{- end }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "addax.metadata" "addax-csi-controller" | nindent 2 }}
+spec:
+  replicas: {{ .Values.csi.controllerReplicas }}
+  selector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
+  template:
+    metadata: { labels: {{ include "addax.podLabels" "addax-csi-controller" }} }
+    spec:
+      serviceAccountName: addax-csi-controller
+      {{- include "addax.placement" (list . .Values.controllers) | nindent 6 }}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
+      # All of them speak to the API server and to each other alone.
+      containers:
+        - name: driver
+          {{- include "addax.image" (list . "addax") | nindent 10 }}
+          args: [csi, controller, "--endpoint=unix:///csi/csi.sock"]
+          env: {{- include "addax.env" . | nindent 12 }}
+          {{- include "addax.restricted" . | nindent 10 }}
+          resources: {{ toJson .Values.csi.resources }}
+          # Another container answers, whose image may still be on its way.
+          startupProbe: { httpGet: { path: /healthz, port: 9809 }, timeoutSeconds: 15, failureThreshold: 60 }
+          livenessProbe: { httpGet: { path: /healthz, port: 9809 }, periodSeconds: 20, timeoutSeconds: 15, failureThreshold: 6 }
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        {{- /* The driver waits 100 s at most before it says what for. */}}
+        {{- $leads := list "--leader-election" "--timeout=120s" }}
+        {{- $sidecars := list
+          (concat (list "provisioner" "--extra-create-metadata" "--default-fstype=ext4") $leads)
+          (concat (list "attacher" "--default-fstype=ext4") $leads)
+          (concat (list "resizer" "--handle-volume-inuse-error=false") $leads)
+          (list "livenessprobe" "--http-endpoint=:9809" "--probe-timeout=10s") }}
+        {{- if $snapshots }}
+        {{- $gate := printf "--feature-gates=CSIVolumeGroupSnapshot=%t" (ne $groups "") }}
+        {{- $sidecars = append $sidecars (concat (list "snapshotter" $gate) $leads) }}
+        {{- end }}
+        {{- range $sidecars }}
+        {{- include "addax.sidecar" (prepend . $) | nindent 8 }}
+          {{- include "addax.restricted" . | nindent 10 }}
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        {{- end }}
+      volumes: [{ name: socket, emptyDir: {} }]

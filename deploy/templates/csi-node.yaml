@@ -1,0 +1,97 @@
+{{- $plugin := printf "%s/plugins/csi.addax.io" .Values.kubeletDir -}}
+{{ include "addax.account" "addax-csi-node" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "addax.metadata" "addax-csi-node" | nindent 2 }}
+rules:
+  - { apiGroups: [addax.io], resources: [volumes], verbs: [get, list, watch, patch] }
+  - { apiGroups: [addax.io], resources: [nodes, volumeattachments], verbs: [get] }
+  # Its registration, with its keys. Some API servers let only those name an owner who may delete.
+  - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, patch, delete] }
+  {{- if .Values.csi.ephemeralMaxSize }}
+  - { apiGroups: [addax.io], resources: [volumes], verbs: [create, delete] }
+  - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [list, patch] }
+  - { apiGroups: [addax.io], resources: [engines], verbs: [get] }
+  - { apiGroups: [addax.io], resources: [nodes, replicas, settings, snapshots], verbs: [list] }
+  {{- end }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{- include "addax.metadata" "addax-csi-node" | nindent 2 }}
+spec:
+  selector: { matchLabels: { app.kubernetes.io/name: addax-csi-node } }
+  template:
+    metadata: { labels: {{ include "addax.podLabels" "addax-csi-node" }} }
+    spec:
+      serviceAccountName: addax-csi-node
+      {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
+      # The kernel's connections live in the network of whoever has asked for them, and must outlive this pod.
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      containers:
+        - name: driver
+          {{- include "addax.image" (list . "addax-node") | nindent 10 }}
+          args:
+            - csi
+            - node
+            - --endpoint=unix:///csi/csi.sock
+            - --node-id=$(NODE_NAME)
+            - --state-dir={{ .Values.stateDir }}/csi
+            - --frontend={{ .Values.csi.frontend }}
+            {{- if not .Values.csi.hostKeys }}
+            - --no-host-keys
+            {{- end }}
+            {{- with .Values.csi.maxVolumes }}
+            - --max-volumes={{ . }}
+            {{- end }}
+            {{- with .Values.csi.ephemeralMaxSize }}
+            - --ephemeral-max-size={{ . }}
+            {{- end }}
+          env:
+            {{- include "addax.env" . | nindent 12 }}
+            # The node's udev cannot answer a program that is in another IPC namespace.
+            - { name: DM_DISABLE_UDEV, value: "1" }
+          # It loads modules, connects controllers, formats devices and mounts them for the kubelet.
+          securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
+          resources: {{ toJson .Values.csi.resources }}
+          # Another container answers, whose image may still be on its way.
+          startupProbe: { httpGet: { host: 127.0.0.1, path: /healthz, port: {{ .Values.ports.nodeHealth }} }, timeoutSeconds: 15, failureThreshold: 60 }
+          livenessProbe:
+            httpGet: { host: 127.0.0.1, path: /healthz, port: {{ .Values.ports.nodeHealth }} }
+            periodSeconds: 20
+            timeoutSeconds: 15
+            failureThreshold: 6
+          volumeMounts:
+            - { name: socket, mountPath: /csi }
+            - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: Bidirectional }
+            - { name: state, mountPath: {{ quote .Values.stateDir }} }
+            - { name: dev, mountPath: /dev }
+            - { name: sys, mountPath: /sys }
+            - { name: modules, mountPath: /lib/modules, readOnly: true }
+            - { name: run, mountPath: /run }
+        {{- include "addax.sidecar" (list . "registrar" (printf "--kubelet-registration-path=%s/csi.sock" $plugin) "--timeout=30s") | nindent 8 }}
+          # Root, since the sockets and their folders are root's; without any of its capabilities.
+          securityContext: &bare-root
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
+            # SELinux lets no ordinary container reach the socket of a privileged one.
+            seLinuxOptions: { type: spc_t }
+          volumeMounts: [{ name: socket, mountPath: /csi }, { name: registration, mountPath: /registration }]
+        {{- include "addax.sidecar" (list . "livenessprobe" (printf "--http-endpoint=127.0.0.1:%v" .Values.ports.nodeHealth) "--probe-timeout=10s") | nindent 8 }}
+          securityContext: *bare-root
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+      volumes:
+        - { name: socket, hostPath: { path: {{ quote $plugin }}, type: DirectoryOrCreate } }
+        - { name: registration, hostPath: { path: "{{ .Values.kubeletDir }}/plugins_registry", type: Directory } }
+        - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }
+        # Its own state, and the sockets of volumes that are reached by NBD.
+        - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
+        - { name: dev, hostPath: { path: /dev, type: Directory } }
+        - { name: sys, hostPath: { path: /sys, type: Directory } }
+        - { name: modules, hostPath: { path: /lib/modules } }
+        # For the locks of cryptsetup and mount.
+        - { name: run, emptyDir: { medium: Memory } }

@@ -1,0 +1,91 @@
+{{ include "addax.account" "addax-manager" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "addax.metadata" "addax-manager" | nindent 2 }}
+rules:
+  {{- $made := list "engines" "instancemanagers" "nodes" "orphans" "replicas" "settings" "snapshots" "volumeattachments" }}
+  {{- $all := concat $made (list "engineimages" "recurringjobs" "supportbundles" "volumes") }}
+  - { apiGroups: [addax.io], resources: {{ toJson $all }}, verbs: [get, list, watch, patch, delete] }
+  - { apiGroups: [addax.io], resources: {{ toJson $made }}, verbs: [create] }
+  - { apiGroups: [addax.io], resources: [{{ join "/status, " $all }}/status], verbs: [patch] }
+  # Where the API server asks who may name an owner.
+  - { apiGroups: [addax.io], resources: [nodes/finalizers, volumes/finalizers], verbs: [update] }
+  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
+  - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
+  - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete] }
+  # Settings, and the parts of support bundles, which have an owner.
+  - { apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, patch, delete] }
+  # Keys of hosts, which have any names; and the webhooks' certificate.
+  - { apiGroups: [""], resources: [secrets], verbs: [list, watch, create] }
+  - { apiGroups: [""], resources: [secrets], resourceNames: [addax-webhook], verbs: [get, update] }
+---
+{{ include "addax.clusterBinding" "addax-manager" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: addax-manager }
+rules:
+  - { apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list, watch] }
+  # To put the webhooks' authority in.
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
+    resourceNames: [addax-webhook]
+    verbs: [get, list, watch, update]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [recurringjobs.addax.io]
+    verbs: [get, list, watch, update]
+  {{- if has (get .Values.settings "node-down-pod-deletion-policy") (list "statefulset" "deployment" "both") }}
+  - { apiGroups: [""], resources: [pods], verbs: [delete] }
+  - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [delete] }
+  {{- end }}
+  {{- if eq (get .Values.settings "node-down-out-of-service-taint" | toString) "true" }}
+  - { apiGroups: [""], resources: [nodes], verbs: [get, patch] }
+  {{- end }}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {{- include "addax.metadata" "addax-manager" | nindent 2 }}
+spec:
+  selector: { matchLabels: { app.kubernetes.io/name: addax-manager } }
+  template:
+    metadata: { labels: {{ include "addax.podLabels" "addax-manager" }} }
+    spec:
+      serviceAccountName: addax-manager
+      {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
+      # To read its key.
+      securityContext: { fsGroup: 65532 }
+      containers:
+        - name: manager
+          {{- include "addax.image" (list . "addax") | nindent 10 }}
+          args:
+            - manager
+            {{- include "addax.nodeArgs" . | nindent 12 }}
+            - --metrics=$(POD_IP):9808
+            - --webhook=$(POD_IP):9443
+            {{- with .Values.firstDiskSize }}
+            - --disk-size={{ . }}
+            {{- end }}
+          env: {{- include "addax.env" . | nindent 12 }}
+          ports: [{ name: metrics, containerPort: 9808 }, { name: webhook, containerPort: 9443 }]
+          # It speaks to the API server and to agents; --dir only tells it where the first disk is to be.
+          {{- include "addax.restricted" . | nindent 10 }}
+          resources: {{ toJson .Values.manager.resources }}
+          readinessProbe: { tcpSocket: { port: webhook } }
+          volumeMounts: [{ name: tls, mountPath: /etc/addax/tls, readOnly: true }]
+      volumes: {{- include "addax.tlsVolume" . | nindent 8 }}
+---
+# Managers fill it. It is here so that it goes with the release.
+apiVersion: v1
+kind: Secret
+metadata: {{- include "addax.metadata" "addax-webhook" | nindent 2 }}
+---
+{{ .Files.Get "webhooks.yaml" }}
+{{- with .Values.settings }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "addax.metadata" "addax-settings" | nindent 2 }}
+data: {{- include "addax.texts" . | nindent 2 }}
+{{- end }}

@@ -1,0 +1,34 @@
+{{- $labels := merge (dict "app.kubernetes.io/part-of" "addax") .Values.monitoring.labels -}}
+# Without an address of its own: each manager tells of other objects, so all have to be asked.
+apiVersion: v1
+kind: Service
+metadata: {{- include "addax.metadata" "addax-metrics" | nindent 2 }}
+spec:
+  clusterIP: None
+  selector: { app.kubernetes.io/name: addax-manager }
+  ports: [{ name: metrics, port: 9808 }]
+{{- if .Values.monitoring.serviceMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata: { name: addax, namespace: addax-system, labels: {{ toJson $labels }} }
+spec:
+  selector: { matchLabels: { app.kubernetes.io/part-of: addax } }
+  # `node` is the node that a metric is about, not the one that tells it.
+  endpoints: [{ port: metrics, honorLabels: true }]
+{{- end }}
+{{- if .Values.monitoring.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata: { name: addax, namespace: addax-system, labels: {{ toJson $labels }} }
+spec: {{- .Files.Get "monitoring/alerts.yaml" | nindent 2 }}
+{{- end }}
+{{- if .Values.monitoring.dashboard }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: { name: addax-dashboard, namespace: addax-system, labels: {{ merge (dict "grafana_dashboard" "1") $labels | toJson }} }
+data:
+  addax.json: {{ .Files.Get "monitoring/dashboard.json" | quote }}
+{{- end }}

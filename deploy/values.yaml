@@ -1,0 +1,73 @@
+# What each value means and allows is in values.schema.json, and made from that, in docs/reference/chart.md.
+image:
+  registry: localhost
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+stateDir: /var/lib/addax
+kubeletDir: /var/lib/kubelet
+firstDiskSize: 20GiB
+settings: {}
+log: { filter: info, format: text, otlpEndpoint: "" }
+ports: { agent: 7450, data: 4420, nodeHealth: 7451 }
+tls: { existingSecret: "" }
+
+nodes:
+  selector: { kubernetes.io/os: linux }
+  tolerations: [{ operator: Exists }]
+  priorityClassName: system-node-critical
+
+controllers:
+  selector: { kubernetes.io/os: linux }
+  tolerations: []
+  priorityClassName: system-cluster-critical
+
+agent:
+  updateStrategy: OnDelete
+  cores: ""
+  memoryMiB: 64
+  hugepages: false
+  diskFolders: []
+  resources: { requests: { cpu: 250m, memory: 256Mi } }
+
+manager:
+  resources: { requests: { cpu: 50m, memory: 128Mi } }
+
+csi:
+  controllerReplicas: 2
+  snapshots: auto
+  groupSnapshots: auto
+  frontend: auto
+  hostKeys: true
+  maxVolumes: 0
+  ephemeralMaxSize: ""
+  resources: { requests: { cpu: 10m, memory: 32Mi } }
+
+sidecars:
+  provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
+  attacher: registry.k8s.io/sig-storage/csi-attacher:v4.12.0
+  resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
+  snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
+  registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
+  livenessprobe: registry.k8s.io/sig-storage/livenessprobe:v2.20.0
+  pause: registry.k8s.io/pause:3.10.2
+
+storageClass:
+  create: true
+  isDefault: false
+  reclaimPolicy: Delete
+  parameters: {}
+
+networkPolicy:
+  create: true
+  apiPorts: [443, 6443, 8443]
+  metricsFrom:
+    - namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } }
+  extraEgress: []
+
+monitoring:
+  serviceMonitor: false
+  alerts: false
+  dashboard: false
+  labels: {}
