@@ -10,6 +10,10 @@ FUZZ_INPUTS ?= 5000000
 FUZZ_PDUS ?= 500000
 FUZZ_KEYS ?= 1000000
 FUZZ_SEED ?= 0
+BUILDER ?= podman
+REGISTRY ?= localhost
+RUN ?= tests/kubelet/flow.sh
+VERSION = $(shell sed -n 's/^appVersion: //p' deploy/Chart.yaml)
 TARGET = $${CARGO_TARGET_DIR:-$(CURDIR)/target}
 # Tests are chosen by their names, out of the whole workspace: each other choice of packages has other features, and would build
 # all dependencies once more.
@@ -24,7 +28,7 @@ SIMULATIONS = planted seeds holds product store
 OTHERS = $(filter-out $(SIMULATIONS) runs instructions,$(call tests_of,control/* spdk-engine/* csi hugepages perf proto))
 
 .PHONY: help setup build programs demo test e2e properties lint fmt docs guest k8s sim fleet model lvol-crash fuzz bench bench-pause bench-rebuild bench-node-loss delta soak instructions csi-sanity csi-guest \
-	simulations bench-control bench-attach bench-qos bench-attack fuzz-nvme faults deaths coverage guest-latest
+	simulations bench-control bench-attach bench-qos bench-attack fuzz-nvme faults deaths coverage guest-latest static images deb generated kubelet
 
 help: ## this list
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | sort | expand -t 14
@@ -34,6 +38,21 @@ setup: ## install what the tests need (Debian; only what is missing)
 
 build: ## the three programs, under target/release
 	$(CARGO) build --release -p addax -p addax-engine -p addax-perf
+
+static: ## addax and addax-engine without any shared library, under target/*-linux-gnu/release
+	OPENSSL_STATIC=1 RUSTFLAGS='-C target-feature=+crt-static' \
+		$(CARGO) build --locked --release --target $$(rustc --print host-tuple) -p addax -p addax-engine
+
+images: ## the two images, as REGISTRY=localhost/NAME:VERSION, by BUILDER=podman (or docker, buildah)
+	for image in addax addax-node; do \
+		$(BUILDER) build -f deploy/images/Containerfile --target $$image -t $(REGISTRY)/$$image:$(VERSION) . || exit 1; done
+
+deb: ## the Debian package, under target/debian
+	$(CARGO) build --locked --release -p addax -p addax-engine -p addax-perf
+	deploy/debian/package.sh $(TARGET)/release $(TARGET)/debian
+
+generated: programs ## make deploy/manifests.yaml and docs/reference anew
+	ADDAX_RECORD=1 $(TEST) --test generated
 
 demo: build ## the main job end to end on this machine, cleaned up afterwards
 	target/release/addax demo
@@ -97,6 +116,9 @@ csi-guest: setup programs ## the CSI node plugin on a real Linux kernel: file sy
 
 k8s: setup programs ## the suites on a real kube-apiserver alone
 	$(TEST) --test 'k8s*' --test controllers -- --test-threads=1
+
+kubelet: setup programs ## the chart on a real kubelet in the guest, with the sidecars (RUN=tests/kubelet/flow.sh; root, micromamba)
+	ADDAX_KUBELET_RUN=$(RUN) $(TEST) --test kubelet -- --ignored --nocapture
 
 sim: ## the mirror's simulator over SEEDS (make sim SEEDS=0..20000)
 	$(CARGO) run --release -p engine-sim -- --seeds $(SEEDS)

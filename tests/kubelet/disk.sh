@@ -1,0 +1,93 @@
+#!/bin/bash
+# Makes $WORK/disk, from which the guest runs as a node: its usual system with containerd and a kubelet, and all images, since there is
+# no registry. Ours are made by the Containerfile's last stages, from the programs that the tests have built.
+set -euo pipefail
+# The builder leaves mounts behind.
+[ -n "${IS_APART:-}" ] || IS_APART=1 exec unshare --mount "$0"
+root=$WORK/root
+
+for need in buildah:buildah modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client; do
+	command -v "${need%:*}" >/dev/null || apt-get install -y -qq --no-install-recommends "${need#*:}" >/dev/null
+done
+[ -x "$CACHE/kubernetes/bin/kubelet" ] ||
+	micromamba create -q -y -p "$CACHE/kubernetes" -c conda-forge kubernetes-node=1.34 kubernetes-server=1.34
+(
+	cd tests/sidecars
+	CGO_ENABLED=0 nice go build -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/" tool ./csi-attacher
+	cp -r --no-preserve=mode "$(go list -m -f '{{.Dir}}' github.com/kubernetes-csi/external-snapshotter/client/v8)/config/crd" "$SIDECARS"
+)
+if [[ ${ADDAX_KUBELET_RUN:-} = *storage-e2e* ]]; then
+	CGO_ENABLED=0 nice go build -C tests/storage-e2e -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/"
+fi
+# Unpacked, not installed: the package would start a daemon.
+(cd "$WORK" && apt-get download -qq containerd runc containernetworking-plugins 2>/dev/null &&
+	for package in ./*.deb; do dpkg-deb -x "$package" debian; done)
+
+mkdir "$root"
+(cd "$root" && busybox cpio -id <"$INITRD" 2>/dev/null)
+release=$(ls "$root/lib/modules")
+cp -a "$CACHE"/kernel-*/lib/modules/"$release" "$root/lib/modules"
+depmod -b "$root" "$release"
+mkdir -p "$root"/{etc/cni/net.d,etc/containerd,opt/cni/bin,var/log}
+cp "$WORK"/debian/usr/lib/cni/{ptp,host-local,loopback} "$root/opt/cni/bin"
+for program in "$WORK"/debian/usr/{bin/containerd,bin/containerd-shim-runc-v2,sbin/runc} "$CACHE/kubernetes/bin/kubelet" \
+	$(command -v mount umount losetup blockdev); do
+	cp "$program" "$root/sbin"
+	for library in $(ldd "$program" | grep -o '/[^ ]*'); do install -D "$library" "$root$library"; done
+done
+cp tests/kubelet/node "$root/sbin"
+
+builder=(buildah --root "$WORK/buildah" --runroot "$WORK/buildah-run")
+names=()
+# image NAME FOLDER LINES: all of the folder, in an empty base.
+image() {
+	printf 'FROM scratch\nCOPY . /\n%s\n' "$3" >"$WORK/Containerfile"
+	"${builder[@]}" build -q --isolation chroot -f "$WORK/Containerfile" -t "$1" "$2" >/dev/null
+}
+deploy/images/roots.sh "$PROGRAMS" "$WORK/ours/roots"
+image localhost/roots "$WORK/ours" ''
+version=$(sed -n 's/^appVersion: //p' deploy/Chart.yaml)
+for name in addax addax-node; do
+	names+=("localhost/$name:$version")
+	"${builder[@]}" build -q --isolation chroot --build-arg ROOTS=localhost/roots --target $name -t "${names[-1]}" deploy/images >/dev/null
+done
+while read -r name; do
+	names+=("$name") program=$(basename "${name%:*}")
+	install -D "$SIDECARS/$program" "$WORK/$program/$program"
+	image "$name" "$WORK/$program" "ENTRYPOINT [\"/$program\"]"
+done < <(grep -o 'registry.k8s.io/sig-storage/.*' deploy/values.yaml)
+install -D "$(command -v busybox)" "$WORK/busybox/bin/busybox"
+for applet in $(busybox --list | grep -vx busybox); do ln -s busybox "$WORK/busybox/bin/$applet"; done
+install -d -m 1777 "$WORK/busybox/tmp"
+# For the guides, and for Kubernetes' own tests.
+for name in docker.io/library/busybox:1.37 registry.k8s.io/e2e-test-images/busybox:1.37.0-2; do
+	names+=("$name")
+	image "$name" "$WORK/busybox" 'CMD ["sh"]'
+done
+names+=("$(grep -o 'registry.k8s.io/pause.*' deploy/values.yaml)")
+image "${names[-1]}" "$WORK/busybox" 'ENTRYPOINT ["/bin/sh", "-c", "trap exit TERM; sleep 1000000 & wait"]'
+
+# Unpacked here, where that is not emulated.
+cat >"$WORK/containerd.toml" <<EOF
+version = 2
+disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]
+EOF
+"$WORK/debian/usr/bin/containerd" -c "$WORK/containerd.toml" --root "$root/var/lib/containerd" --state "$WORK/state" \
+	-a "$WORK/containerd.sock" 2>"$WORK/containerd.log" &
+containerd=$!
+trap 'kill $containerd' EXIT
+for name in "${names[@]}"; do
+	"${builder[@]}" push -q -D "$name" "oci-archive:$WORK/image.tar:$name"
+	"$WORK/debian/usr/bin/ctr" -a "$WORK/containerd.sock" -n k8s.io images import "$WORK/image.tar" >/dev/null
+done
+trap - EXIT
+kill $containerd && wait $containerd
+cat >"$root/etc/containerd/config.toml" <<EOF
+version = 2
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "${names[-1]}"
+disable_apparmor = true
+stats_collect_period = 600
+EOF
+mke2fs -q -t ext4 -d "$root" "$WORK/disk" 32G >/dev/null
+rm -r "$root"

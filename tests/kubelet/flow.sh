@@ -1,0 +1,131 @@
+#!/bin/bash
+# The life of volumes under real sidecars and a real kubelet: as the guides tell it, then with the driver killed in each step.
+# Arguments name the parts to run.
+# shellcheck source=tests/kubelet/common.sh
+. "$(dirname "$0")/common.sh"
+
+# claim NAME CLASS [MORE OF ITS SPEC]
+claim() {
+	echo "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1},
+		spec: {storageClassName: $2, accessModes: [ReadWriteOnce], resources: {requests: {storage: 320Mi}}, ${3:-}}}" | apply
+}
+# pod CLAIM [HOW IT USES IT]
+pod() {
+	echo "{apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {terminationGracePeriodSeconds: 0,
+		volumes: [{name: data, persistentVolumeClaim: {claimName: $1}}],
+		containers: [{name: main, image: 'docker.io/library/busybox:1.37', command: [sleep, '1000000'],
+		${2:-volumeMounts: [{name: data, mountPath: /data\}]}}]}}" | apply
+}
+apply() { { echo --- && tr -d '\t'; } | kubectl apply -f -; }
+await() { kubectl wait --timeout=15m --for="$1" "${@:2}"; }
+inside() { kubectl exec "$1" -- sh -ec "$2"; }
+ours() { kubectl -n addax-system get volumes.addax.io,volumeattachments.addax.io,snapshots.addax.io "$@"; }
+versions() { ours -o 'jsonpath={.items[*].metadata.resourceVersion}'; }
+differs() { [ "$(versions)" != "$1" ]; }
+is_quiet() { before=$(versions) && sleep 3 && ! differs "$before"; }
+none() { [ -z "$("$@" -o name)" ]; }
+
+# The process of a verb on the node.
+process() { on_node "ps -o pid,args | awk '\$2 == \"/usr/bin/addax\" && /addax $1 / { print \$1 }'"; }
+
+# With the manager stopped no call can end, and only the driver writes: it is killed when it has.
+interrupted() {
+	step "the controller is killed in: $*"
+	eventually is_quiet
+	on_node "kill -STOP $(process manager)"
+	before=$(versions)
+	"$@"
+	eventually differs "$before"
+	on_node "kill -KILL $(process csi.controller) && kill -CONT $(process manager)"
+}
+
+# The node's plugin is killed as soon as a line on the node succeeds; `was_killed` waits for that.
+kill_when() {
+	on_node "until $1; do usleep 100000; done; kill -KILL $(process csi.node)" &
+	killer=$!
+}
+was_killed() { wait "$killer"; }
+
+all_is_gone() {
+	eventually none kubectl get pvc,pv,volumeattachments.storage.k8s.io,volumesnapshots,volumesnapshotcontents
+	eventually none ours
+	eventually none kubectl -n addax-system get replicas.addax.io,engines.addax.io,orphans.addax.io
+	# shellcheck disable=SC2016  # for the node's shell
+	on_node '! grep -e /dev/nvme -e /dev/mapper /proc/mounts && [ -z "$(ls /sys/class/nvme)" ]'
+}
+
+guides() {
+	follow docs/FIRST_STEPS.md
+	all_is_gone
+}
+
+classes() {
+	step "a block device, xfs, encryption, and limits that change"
+	kubectl apply -f deploy/examples/storage-classes.yaml -f deploy/examples/attributes-class.yaml
+	kubectl create secret generic addax-passphrase --from-literal passphrase=correct-horse
+	claim raw addax 'volumeMode: Block'
+	pod raw 'volumeDevices: [{name: data, devicePath: /dev/data}]'
+	claim xfs addax-single
+	pod xfs
+	claim secret addax-encrypted
+	pod secret
+	await condition=Ready pod/raw pod/xfs pod/secret
+	inside raw 'echo raw | dd of=/dev/data bs=4k conv=sync,fsync; dd if=/dev/data bs=4k count=1 iflag=direct | grep -q raw'
+	inside xfs 'grep " /data xfs " /proc/mounts'
+	inside secret 'grep "^/dev/mapper/.* /data ext4 " /proc/mounts'
+	kubectl patch pvc xfs -p '{"spec": {"volumeAttributesClassName": "addax-limited"}}'
+	await 'jsonpath={.status.currentVolumeAttributesClassName}=addax-limited' pvc/xfs
+	[ "$(kubectl -n addax-system get volumes.addax.io -o 'jsonpath={..spec.qos.iops}')" = 2000 ]
+	kubectl delete pod,pvc raw xfs secret
+	all_is_gone
+}
+
+deaths() {
+	interrupted claim first addax
+	await 'jsonpath={.status.phase}=Bound' pvc/first
+	interrupted pod first
+	kill_when '[ -e /sys/class/nvme/nvme0 ]'
+	was_killed
+	await condition=Ready pod/first
+	# No sync: the freeze has to bring it to the snapshot.
+	sum=$(inside first 'dd if=/dev/urandom of=/data/noise bs=1M count=4 2>/dev/null; md5sum /data/noise')
+	interrupted kubectl apply -f deploy/examples/snapshot.yaml
+	await 'jsonpath={.status.readyToUse}=true' volumesnapshot/monday
+	interrupted claim restored addax 'dataSource: {apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: monday}'
+	await 'jsonpath={.status.phase}=Bound' pvc/restored
+	interrupted claim clone addax 'dataSource: {kind: PersistentVolumeClaim, name: first}'
+	pod restored
+	pod clone
+	await condition=Ready pod/restored pod/clone
+
+	interrupted kubectl patch pvc first -p '{"spec": {"resources": {"requests": {"storage": "1Gi"}}}}'
+	kill_when 'pidof resize2fs'
+	was_killed
+	await 'jsonpath={.status.capacity.storage}=1Gi' pvc/first
+	(($(inside first 'df -m /data' | awk 'END { print $(NF - 4) }') > 900))
+	for name in first restored clone; do [ "$(inside $name 'md5sum /data/noise')" = "$sum" ]; done
+
+	kubectl delete pod,pvc restored clone
+	eventually one_is_left
+	kill_when '! grep -q "/pods/.*kubernetes.io~csi" /proc/mounts'
+	interrupted kubectl delete pod first
+	was_killed
+	eventually none kubectl get volumeattachments.storage.k8s.io
+	interrupted kubectl delete --wait=false volumesnapshot monday
+	eventually none kubectl get volumesnapshotcontents
+	interrupted kubectl delete pvc first
+	all_is_gone
+}
+one_is_left() { [ "$(kubectl get pv -o name | wc -l)" = 1 ]; }
+
+removal() {
+	step removal
+	addax uninstall --delete-all-data
+	helm uninstall addax -n addax-system --wait --timeout 10m
+	kubectl delete -f deploy/namespace.yaml
+	eventually on_node '! pidof addax addax-engine'
+}
+
+[ $# != 0 ] || set -- install guides classes deaths removal
+for part; do $part; done
+step passed

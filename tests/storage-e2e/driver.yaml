@@ -1,0 +1,23 @@
+# What Kubernetes' tests may expect of the driver, as the chart installs it.
+StorageClass: { FromExistingClassName: addax }
+SnapshotClass: { FromExistingClassName: addax }
+VolumeAttributesClass: { FromExistingClassName: addax-limited }
+DriverInfo:
+  Name: csi.addax.io
+  SupportedSizeRange: { Min: 320Mi }
+  SupportedFsType: { "": {}, ext4: {}, xfs: {} }
+  SupportedMountOption: { noatime: {} }
+  Capabilities:
+    persistence: true
+    block: true
+    fsGroup: true
+    exec: true
+    multipods: true
+    snapshotDataSource: true
+    pvcDataSource: true
+    controllerExpansion: true
+    nodeExpansion: true
+    offlineExpansion: true
+    onlineExpansion: true
+    readWriteOncePod: true
+    capReadOnlyMany: true
