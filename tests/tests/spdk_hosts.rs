@@ -183,7 +183,10 @@ impl Target<'_> {
     }
 
     fn reconnect(&self) -> Vec<String> {
-        let tool = self.tool("reconnect", NQN, &format!("{SMALL} -q 32 -o 4096 -w randrw -M 50 -t 8 -c 0x1"));
+        // That of an earlier tool stays until its delayed I/O has ended.
+        until("no host is left", || self.rpc("nvmf_subsystem_get_controllers", json!({"nqn": NQN})) == json!([]));
+        // Its thread that resets competes for a lock with one that spins, and takes seconds to get it.
+        let mut tool = self.tool("reconnect", NQN, &format!("{SMALL} -q 32 -o 4096 -w randrw -M 50 -t 20 -c 0x1"));
         self.is_written();
         let controllers = self.rpc("nvmf_subsystem_get_controllers", json!({"nqn": NQN}));
         let host = json!({"nqn": NQN, "host": controllers[0]["hostnqn"]});
@@ -193,6 +196,7 @@ impl Target<'_> {
         }
         // It connects its queues again, but has dropped the I/Os that would keep them busy.
         until("it is back", || {
+            assert!(!tool.has_ended(), "it never came back to {}: {}", self.socket.display(), tool.text());
             let now = self.rpc("nvmf_subsystem_get_controllers", json!({"nqn": NQN}));
             now[0]["cntlid"] != controllers[0]["cntlid"] && now[0]["num_io_qpairs"] == controllers[0]["num_io_qpairs"]
         });
