@@ -13,9 +13,10 @@ done
 	micromamba create -q -y -p "$CACHE/kubernetes" -c conda-forge kubernetes-node=1.34 kubernetes-server=1.34
 (
 	cd tests/sidecars
-	CGO_ENABLED=0 nice go build -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/" tool ./csi-attacher
+	CGO_ENABLED=0 nice go build -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/" tool
 	cp -r --no-preserve=mode "$(go list -m -f '{{.Dir}}' github.com/kubernetes-csi/external-snapshotter/client/v8)/config/crd" "$SIDECARS"
 )
+cp "$CSI_PROGRAMS"/* "$SIDECARS"
 if [[ ${ADDAX_KUBELET_RUN:-} = *storage-e2e* ]]; then
 	CGO_ENABLED=0 nice go build -C tests/storage-e2e -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/"
 fi

@@ -3,6 +3,9 @@
 //!
 //! All of it has a network of its own, with a tap device to the guest, so nothing in there asks who calls. The script finds
 //! `$KUBECONFIG`, `$SIDECARS` (what was built of `tests/sidecars`), the programs in its `$PATH`, and a shell of the node at port 23.
+//!
+//! Skipped unless `$CSI_PROGRAMS` names a folder with what cannot be had as a Go module: the programs `csi-attacher`,
+//! `csi-snapshot-metadata` and `snapshot-metadata-lister`, and `cbt.storage.k8s.io_snapshotmetadataservices.yaml`.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path;
@@ -30,6 +33,11 @@ fn shell(script: &str, variables: &[(&str, &Path)]) -> bool {
 #[test]
 #[ignore = "builds the sidecars, and takes half an hour under emulation"]
 fn the_chart_serves_pods_on_a_real_kubelet() {
+    if std::env::var_os("CSI_PROGRAMS").is_none() {
+        return eprintln!(
+            "SKIPPED: CSI_PROGRAMS names no folder with external-attacher and external-snapshot-metadata"
+        );
+    }
     let (cache, folder) = (image::cache_dir().unwrap(), tempfile::tempdir().unwrap());
     let (initrd, sidecars) = (image::build(&[]).unwrap().initrd, cache.join("sidecars"));
     let places = [("CACHE", cache.as_path()), ("SIDECARS", &sidecars), ("INITRD", &initrd), ("WORK", folder.path())];
