@@ -38,6 +38,7 @@ csi:
   controllerReplicas: 2
   snapshots: auto
   groupSnapshots: auto
+  snapshotMetadata: { tlsSecret: "", caCert: "" }
   frontend: auto
   hostKeys: true
   maxVolumes: 0
@@ -49,6 +50,7 @@ sidecars:
   attacher: registry.k8s.io/sig-storage/csi-attacher:v4.12.0
   resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
   snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
+  snapshotMetadata: registry.k8s.io/sig-storage/csi-snapshot-metadata:v1.1.0
   registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
   livenessprobe: registry.k8s.io/sig-storage/livenessprobe:v2.20.0
   pause: registry.k8s.io/pause:3.10.2

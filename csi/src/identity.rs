@@ -1,4 +1,4 @@
-//! The identity service, which is the same at both plugins.
+//! The identity service of both plugins.
 
 use addax_api::kubernetes::CSI_DRIVER;
 use tonic::{Request, Response};
@@ -6,7 +6,10 @@ use tonic::{Request, Response};
 use crate::pb::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
 use crate::{Answer, Map, pb};
 
-pub struct Identity;
+pub struct Identity {
+    /// Whether the metadata of snapshots is served.
+    pub has_metadata: bool,
+}
 
 #[tonic::async_trait]
 impl pb::identity_server::Identity for Identity {
@@ -19,11 +22,15 @@ impl pb::identity_server::Identity for Identity {
         &self,
         _: Request<pb::GetPluginCapabilitiesRequest>,
     ) -> Answer<pb::GetPluginCapabilitiesResponse> {
-        use service::Type::{ControllerService, GroupControllerService, VolumeAccessibilityConstraints};
+        use service::Type::{
+            ControllerService, GroupControllerService, SnapshotMetadataService, VolumeAccessibilityConstraints,
+        };
         let services = [ControllerService, GroupControllerService, VolumeAccessibilityConstraints]
+            .into_iter()
+            .chain(self.has_metadata.then_some(SnapshotMetadataService))
             .map(|service| Type::Service(Service { r#type: service.into() }));
         let online = Type::VolumeExpansion(VolumeExpansion { r#type: volume_expansion::Type::Online.into() });
-        let all = services.into_iter().chain([online]).map(|one| pb::PluginCapability { r#type: Some(one) });
+        let all = services.chain([online]).map(|one| pb::PluginCapability { r#type: Some(one) });
         Ok(Response::new(pb::GetPluginCapabilitiesResponse { capabilities: all.collect() }))
     }
 

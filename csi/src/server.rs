@@ -23,12 +23,12 @@ pub fn parse_endpoint(text: &str) -> Result<PathBuf, String> {
 }
 
 /// Serves these services and the identity, until it is dropped.
-pub async fn serve(socket: &Path, services: Routes) -> io::Result<()> {
+pub async fn serve(socket: &Path, services: Routes, identity: Identity) -> io::Result<()> {
     if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
         std::fs::remove_file(socket)?;
     }
     let connections = UnixListenerStream::new(UnixListener::bind(socket)?);
     tracing::info!(socket = %socket.display(), "serving");
-    let router = tonic::transport::Server::builder().add_routes(services.add_service(IdentityServer::new(Identity)));
+    let router = tonic::transport::Server::builder().add_routes(services.add_service(IdentityServer::new(identity)));
     router.serve_with_incoming(connections).await.map_err(io::Error::other)
 }

@@ -112,7 +112,7 @@ subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
 {{/* Takes the root, a key of `sidecars`, and more arguments. */}}
 {{- define "addax.sidecar" -}}
 {{- $root := first . -}}
-- name: {{ index . 1 }}
+- name: {{ index . 1 | kebabcase }}
   image: {{ get $root.Values.sidecars (index . 1) }}
   imagePullPolicy: {{ $root.Values.image.pullPolicy }}
   args: {{ prepend (slice . 2) "--csi-address=/csi/csi.sock" | toJson }}

@@ -1,4 +1,5 @@
 {{- $snapshots := include "addax.snapshots" . }}
+{{- $metadata := .Values.csi.snapshotMetadata.tlsSecret }}
 {{- $groups := include "addax.groupSnapshots" . -}}
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
@@ -21,6 +22,9 @@ rules:
   - { apiGroups: [addax.io], resources: [nodes], verbs: [get, list] }
   - { apiGroups: [addax.io], resources: [engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
+  {{- if $metadata }}
+  - { apiGroups: [addax.io], resources: [instancemanagers, replicas], verbs: [get] }
+  {{- end }}
   # By which node plugins register.
   - { apiGroups: [""], resources: [secrets], verbs: [get] }
   # The sidecars' elections.
@@ -44,6 +48,12 @@ rules:
   # The provisioner looks at these two whether or not there is a snapshotter.
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update] }
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list] }
+  {{- if $metadata }}
+  - { apiGroups: [cbt.storage.k8s.io], resources: [snapshotmetadataservices], verbs: [get] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list] }
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  - { apiGroups: [authorization.k8s.io], resources: [subjectaccessreviews], verbs: [create] }
+  {{- end }}
   {{- if $snapshots }}
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch] }
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [watch, update, patch] }
@@ -71,18 +81,21 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
-      # All of them speak to the API server and to each other alone.
+      {{- if $metadata }}
+      securityContext: { fsGroup: 65532 }
+      {{- end }}
+      # They speak to the API server and to each other; only for the metadata of snapshots also to agents and to backups.
       containers:
         - name: driver
           {{- include "addax.image" (list . "addax") | nindent 10 }}
-          args: [csi, controller, "--endpoint=unix:///csi/csi.sock"]
+          args: [csi, controller, "--endpoint=unix:///csi/csi.sock"{{ if $metadata }}, --tls-dir=/etc/addax/tls, --tls-name=addax-node{{ end }}]
           env: {{- include "addax.env" . | nindent 12 }}
           {{- include "addax.restricted" . | nindent 10 }}
           resources: {{ toJson .Values.csi.resources }}
           # Another container answers, whose image may still be on its way.
           startupProbe: { httpGet: { path: /healthz, port: 9809 }, timeoutSeconds: 15, failureThreshold: 60 }
           livenessProbe: { httpGet: { path: /healthz, port: 9809 }, periodSeconds: 20, timeoutSeconds: 15, failureThreshold: 6 }
-          volumeMounts: [{ name: socket, mountPath: /csi }]
+          volumeMounts: [{ name: socket, mountPath: /csi }{{ if $metadata }}, { name: tls, mountPath: /etc/addax/tls, readOnly: true }{{ end }}]
         {{- /* The driver waits 100 s at most before it says what for. */}}
         {{- $leads := list "--leader-election" "--timeout=120s" }}
         {{- $sidecars := list
@@ -99,4 +112,15 @@ spec:
           {{- include "addax.restricted" . | nindent 10 }}
           volumeMounts: [{ name: socket, mountPath: /csi }]
         {{- end }}
-      volumes: [{ name: socket, emptyDir: {} }]
+        {{- if $metadata }}
+        {{- include "addax.sidecar" (list . "snapshotMetadata" "--port=50051" "--tls-cert=/tls/tls.crt" "--tls-key=/tls/tls.key") | nindent 8 }}
+          {{- include "addax.restricted" . | nindent 10 }}
+          ports: [{ name: metadata, containerPort: 50051 }]
+          volumeMounts: [{ name: socket, mountPath: /csi }, { name: metadata, mountPath: /tls, readOnly: true }]
+        {{- end }}
+      volumes:
+        - { name: socket, emptyDir: {} }
+        {{- if $metadata }}
+        - { name: metadata, secret: { secretName: {{ quote $metadata }}, defaultMode: 288 } }
+        {{- include "addax.tlsVolume" . | nindent 8 }}
+        {{- end }}

@@ -80,6 +80,40 @@ classes() {
 	all_is_gone
 }
 
+# Needs a certificate, so the chart is upgraded for it. There are no names and no proxy of services here: a forwarded port stands in.
+metadata() {
+	step "changed blocks, as a backup asks for them"
+	openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=metadata -addext subjectAltName=IP:127.0.0.1 \
+		-keyout "$WORK/tls.key" -out "$WORK/tls.crt"
+	kubectl -n addax-system create secret tls metadata --key "$WORK/tls.key" --cert "$WORK/tls.crt"
+	kubectl apply -f "$SIDECARS"/cbt.*.yaml
+	helm upgrade addax ./deploy -n addax-system --wait --timeout 10m --reuse-values \
+		--set csi.snapshotMetadata.tlsSecret=metadata --set-file csi.snapshotMetadata.caCert="$WORK/tls.crt"
+	kubectl patch snapshotmetadataservice csi.addax.io --type merge -p '{"spec": {"address": "127.0.0.1:6443"}}'
+	kubectl create clusterrolebinding backup --clusterrole view-snapshots --serviceaccount default:default
+	kubectl create clusterrole view-snapshots --verb get --resource volumesnapshots
+	claim first addax 'volumeMode: Block'
+	pod first 'volumeDevices: [{name: data, devicePath: /dev/data}]'
+	await condition=Ready pod/first
+	for day in monday:3 tuesday:70; do
+		inside first "dd if=/dev/urandom of=/dev/data bs=1M seek=${day#*:} count=2 conv=fsync"
+		sed "s/monday/${day%:*}/" deploy/examples/snapshot.yaml | kubectl apply -f -
+		await 'jsonpath={.status.readyToUse}=true' "volumesnapshot/${day%:*}"
+	done
+	kubectl -n addax-system port-forward service/addax-snapshot-metadata 6443 &
+	eventually blocks -s monday
+	[ "$(blocks -s tuesday)" = "3 2 70 2 " ]
+	[ "$(blocks -s tuesday -p monday)" = "70 2 " ]
+	kill $!
+	kubectl delete pod/first pvc/first volumesnapshot/{monday,tuesday}
+	all_is_gone
+}
+# Offsets and sizes, in MiB.
+blocks() {
+	"$SIDECARS/snapshot-metadata-lister" -kubeconfig "$KUBECONFIG" -n default -service-account default \
+		-service-account-namespace default "$@" | awk 'NR > 2 { printf "%d %d ", $(NF - 1) / 2^20, $NF / 2^20 }'
+}
+
 deaths() {
 	interrupted claim first addax
 	await 'jsonpath={.status.phase}=Bound' pvc/first
@@ -126,6 +160,6 @@ removal() {
 	eventually on_node '! pidof addax addax-engine'
 }
 
-[ $# != 0 ] || set -- install guides classes deaths removal
+[ $# != 0 ] || set -- install guides classes metadata deaths removal
 for part; do $part; done
 step passed

@@ -4,7 +4,7 @@
 //! of [`TIMEOUT`]; an error of the connection loses it.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -43,10 +43,18 @@ impl Namespace {
     /// # Errors
     /// When the target refuses or has no such namespace.
     pub fn connect(port: u16, nqn: &str, nsid: u32) -> Result<Self> {
-        let mut admin = Queue::open(port).context("admin queue")?;
+        Self::connect_at((Ipv4Addr::LOCALHOST, port).into(), nqn, nsid)
+    }
+
+    /// The same at any address.
+    ///
+    /// # Errors
+    /// As [`Self::connect`].
+    pub fn connect_at(address: SocketAddr, nqn: &str, nsid: u32) -> Result<Self> {
+        let mut admin = Queue::open_at(address).context("admin queue")?;
         let cntlid = admin.connect_as(HOST_NQN, nqn, 0, CNTLID_DYNAMIC)?;
         admin.enable()?;
-        let mut io = Queue::open(port).context("I/O queue")?;
+        let mut io = Queue::open_at(address).context("I/O queue")?;
         io.connect_as(HOST_NQN, nqn, 1, cntlid)?;
         let identify = AdminCommand::Identify(Identify { cns: cns::NAMESPACE, ..Identify::default() });
         let mut data = vec![0; 4096];
@@ -159,7 +167,11 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn open(port: u16) -> Result<Self> {
-        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
+        Self::open_at((Ipv4Addr::LOCALHOST, port).into())
+    }
+
+    fn open_at(address: SocketAddr) -> Result<Self> {
+        let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;

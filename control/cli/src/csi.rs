@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use addax_agent::tls::TlsFiles;
 use addax_api::access::Frontend;
 use addax_csi::node::linux::Linux;
 use addax_csi::{Abilities, controller, node, parse_endpoint};
@@ -13,6 +14,7 @@ use clap::{Subcommand, ValueEnum};
 use kube::config::Kubeconfig;
 
 use crate::cluster::layout::Layout;
+use crate::cluster::pki::Identity;
 use crate::{cluster, output, serve};
 
 #[derive(Debug, Subcommand)]
@@ -23,6 +25,13 @@ pub enum CsiVerb {
         /// The socket to serve at.
         #[arg(long, value_name = "unix:///PATH", value_parser = parse_endpoint)]
         endpoint: PathBuf,
+        /// Folder with ca.crt, tls.crt and tls.key, as managers have it. With it the metadata of snapshots (changed blocks) is
+        /// served, which only agents know. On a local cluster it is served anyway.
+        #[arg(long, value_name = "FOLDER")]
+        tls_dir: Option<PathBuf>,
+        /// The name that the certificates of all nodes carry in the stead of their addresses.
+        #[arg(long, value_name = "NAME", requires = "tls_dir")]
+        tls_name: Option<String>,
     },
     /// Run a node's plugin: it connects to volumes, formats and mounts them. It needs root.
     #[command(after_help = "Example: addax csi node --endpoint unix:///csi/csi.sock --node-id node-1")]
@@ -67,8 +76,8 @@ pub enum Way {
 }
 
 /// The API of the kubeconfig, else of the local cluster if there is one, else of the pod.
-async fn client(layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<kube::Client> {
-    let local = layout.map(|layout| layout.kubeconfig()).filter(|path| path.exists());
+async fn client(layout: Option<&Layout>, kubeconfig: Option<&Path>) -> Result<kube::Client> {
+    let local = layout.map(Layout::kubeconfig).filter(|path| path.exists());
     match kubeconfig.or(local.as_deref()) {
         Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await,
         None => kube::Client::try_default().await.context("no --kubeconfig is given, and this is no pod"),
@@ -76,10 +85,15 @@ async fn client(layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<kub
 }
 
 pub async fn run(verb: CsiVerb, layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<()> {
-    let (client, shutdown) = (client(layout, kubeconfig).await?, serve::on_signals()?);
+    let (client, shutdown) = (client(layout.as_ref(), kubeconfig).await?, serve::on_signals()?);
     let (ended, endpoint) = match verb {
-        CsiVerb::Controller { endpoint } => {
-            (shutdown.run_until_cancelled(controller::run(&endpoint, client)).await.unwrap_or(Ok(())), endpoint)
+        CsiVerb::Controller { endpoint, tls_dir, tls_name } => {
+            let local = layout.filter(|_| kubeconfig.is_none()).map(|layout| Identity::of(&layout.pki(), "admin"));
+            let identity =
+                tls_dir.map(|folder| Identity::of(&folder, "tls")).or(local.filter(|local| local.key.exists()));
+            let agents = identity.map(|Identity { ca, cert, key }| TlsFiles { ca, cert, key, server_name: tls_name });
+            agents.as_ref().map(TlsFiles::client).transpose().context("--tls-dir")?;
+            (shutdown.run_until_cancelled(controller::run(&endpoint, client, agents)).await.unwrap_or(Ok(())), endpoint)
         }
         CsiVerb::Node { endpoint, node_id, state_dir, frontend, no_host_keys, max_volumes, ephemeral_max_size } => {
             addax_api::name::validate_node_name(&node_id).context("--node-id")?;

@@ -4,6 +4,7 @@
 //! by [`sweep`].
 
 mod health;
+mod metadata;
 pub(crate) mod publish;
 mod room;
 mod service;
@@ -15,25 +16,33 @@ mod volumes;
 use std::io;
 use std::path::Path;
 
+use addax_agent::tls::TlsFiles;
 use tonic::Status;
 use tonic::service::Routes;
 
+use crate::identity::Identity;
 use crate::locks::Locks;
 use crate::objects::Objects;
 use crate::pb::controller_server::ControllerServer;
 use crate::pb::group_controller_server::GroupControllerServer;
+use crate::pb::snapshot_metadata_server::SnapshotMetadataServer;
 use crate::{Result, server};
 
-/// Serves at a socket until it is dropped.
+/// Serves at a socket until it is dropped. With a certificate for the agents it serves the metadata of snapshots too.
 ///
 /// # Errors
 /// When the socket cannot be used.
-pub async fn run(socket: &Path, client: kube::Client) -> io::Result<()> {
+pub async fn run(socket: &Path, client: kube::Client, agents: Option<TlsFiles>) -> io::Result<()> {
     let controller = Controller::new(Objects(client));
-    let services = Routes::new(ControllerServer::new(controller.clone()))
+    let mut services = Routes::new(ControllerServer::new(controller.clone()))
         .add_service(GroupControllerServer::new(controller.clone()));
+    let identity = Identity { has_metadata: agents.is_some() };
+    if let Some(tls) = agents {
+        services = services
+            .add_service(SnapshotMetadataServer::new(metadata::Metadata { controller: controller.clone(), tls }));
+    }
     tokio::select! {
-        ended = server::serve(socket, services) => ended,
+        ended = server::serve(socket, services, identity) => ended,
         never = sweep::run(&controller) => match never {},
     }
 }

@@ -27,6 +27,7 @@ use tonic::Status;
 use tonic::service::Routes;
 
 use self::steps::Steps;
+use crate::identity::Identity;
 use crate::locks::Locks;
 use crate::objects::Objects;
 use crate::pb::node_server::NodeServer;
@@ -64,7 +65,7 @@ pub async fn run(
     let plugin = Plugin { steps, objects, locks: Locks::default(), options: Arc::new(options) };
     plugin.thaw_all().await;
     let ended = tokio::select! {
-        ended = server::serve(socket, Routes::new(NodeServer::new(plugin.clone()))) => ended,
+        ended = server::serve(socket, Routes::new(NodeServer::new(plugin.clone())), Identity { has_metadata: false }) => ended,
         never = plugin.upkeep() => match never {},
         () = shutdown.cancelled() => Ok(()),
     };

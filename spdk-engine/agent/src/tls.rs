@@ -9,8 +9,9 @@
 //! *When things fail.* [`TlsError`] names the file.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use tonic::transport::{Certificate, ClientTlsConfig, Identity, ServerTlsConfig};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, ServerTlsConfig};
 
 /// Where the PEM files are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +36,25 @@ pub struct TlsError {
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|source| TlsError { path: path.to_owned(), source })
+}
+
+/// A channel to the agent at `host:port`. It connects by itself whenever it is used, for `patience` at most; every call needs a
+/// deadline of its own.
+///
+/// # Errors
+/// When the address or the files cannot be used.
+pub fn channel(
+    agent: &str,
+    tls: Option<&TlsFiles>,
+    patience: Duration,
+) -> Result<Channel, Box<dyn std::error::Error + Send + Sync>> {
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let endpoint = Endpoint::from_shared(format!("{scheme}://{agent}"))?.connect_timeout(patience);
+    let endpoint = match tls {
+        Some(tls) => endpoint.tls_config(tls.client()?)?,
+        None => endpoint,
+    };
+    Ok(endpoint.connect_lazy())
 }
 
 impl TlsFiles {

@@ -271,6 +271,21 @@ impl Lvol {
         inner.rebase(blob, parent, most).await
     }
 
+    /// A part of the clusters at which this volume may read otherwise than `base`, or than zeroes. Both are read-only.
+    ///
+    /// Errors: [`Error::NotPermitted`] when one is not read-only; [`Error::Invalid`] when one rests on an external device.
+    pub fn difference(&self, base: Option<&Lvol>, part: CopyPart) -> Result<Difference, Error> {
+        let (inner, blob) = self.parts()?;
+        inner.difference(blob, self.blob_beside(base)?, part)
+    }
+
+    fn blob_beside<'a>(&self, base: Option<&'a Lvol>) -> Result<Option<&'a Rc<Blob>>, Error> {
+        if base.is_some_and(|base| !Rc::ptr_eq(&self.inner, &base.inner)) {
+            return Err(Error::Invalid("the base is in another store".into()));
+        }
+        Ok(base.map(|base| &base.blob))
+    }
+
     /// Copies a part of what makes this volume differ from `base`, or of all that it holds, to the same offsets of another
     /// device. Both are read-only. Once all parts were copied, in any order, onto what `base` holds (or zeroes), that device
     /// holds what this volume does.
@@ -284,10 +299,7 @@ impl Lvol {
         part: CopyPart,
     ) -> Result<CopiedPart, Error> {
         let (inner, blob) = self.parts()?;
-        if base.is_some_and(|base| !Rc::ptr_eq(&self.inner, &base.inner)) {
-            return Err(Error::Invalid("the base is in another store".into()));
-        }
-        inner.copy_difference(blob, base.map(|base| &base.blob), target, part).await
+        inner.copy_difference(blob, self.blob_beside(base)?, target, part).await
     }
 
     // ---- attributes ----

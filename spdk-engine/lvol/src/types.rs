@@ -142,8 +142,19 @@ pub struct CreateOptions {
 pub struct CopyPart {
     /// The first cluster to look at.
     pub first: u64,
-    /// Clusters to copy at most.
+    /// Clusters to tell, or to copy, at most.
     pub most: u64,
+}
+
+/// Where two volumes differ, in a part of them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// The clusters, in ascending order.
+    pub differing: Vec<u64>,
+    /// Where the next part begins.
+    pub next: u64,
+    /// Clusters of the volume: there is no next part when `next` is that, or more.
+    pub clusters: u64,
 }
 
 /// What was copied.

@@ -10,6 +10,7 @@ use e2e::objects::{Objects, wait};
 use pb::controller_client::ControllerClient;
 use pb::group_controller_client::GroupControllerClient;
 use pb::node_client::NodeClient;
+use pb::snapshot_metadata_client::SnapshotMetadataClient;
 use pb::volume_capability::access_mode::Mode;
 use pb::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 use pb::volume_content_source::{SnapshotSource, Type, VolumeSource};
@@ -97,6 +98,10 @@ impl Orchestrator {
 
     pub fn controller(&self) -> ControllerClient<Channel> {
         ControllerClient::new(self.channel.clone())
+    }
+
+    pub fn metadata(&self) -> SnapshotMetadataClient<Channel> {
+        SnapshotMetadataClient::new(self.channel.clone())
     }
 
     pub fn groups(&self) -> GroupControllerClient<Channel> {

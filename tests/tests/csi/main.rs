@@ -5,5 +5,6 @@
 
 mod calls;
 mod linux;
+mod metadata;
 mod sanity;
 mod simulated;

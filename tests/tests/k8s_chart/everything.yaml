@@ -7,7 +7,7 @@ settings: { node-down-pod-deletion-policy: both, node-down-out-of-service-taint:
 log: { filter: "info,addax_agent=debug", format: json, otlpEndpoint: "http://192.0.2.1:4317" }
 tls: { existingSecret: mine }
 agent: { updateStrategy: RollingUpdate, cores: "[2,3]", memoryMiB: 128, hugepages: true, diskFolders: [/mnt/a, /mnt/b] }
-csi: { snapshots: true, groupSnapshots: true, frontend: nbd, hostKeys: false, maxVolumes: 50, ephemeralMaxSize: 10GiB }
+csi: { snapshotMetadata: { tlsSecret: metadata, caCert: pem }, snapshots: true, groupSnapshots: true, frontend: nbd, hostKeys: false, maxVolumes: 50, ephemeralMaxSize: 10GiB }
 storageClass: { isDefault: true, reclaimPolicy: Retain, parameters: { numberOfReplicas: 2, checksums: true } }
 networkPolicy: { metricsFrom: [], extraEgress: [{ ports: [{ port: 4317 }] }] }
 monitoring: { serviceMonitor: true, alerts: true, dashboard: true, labels: { release: prometheus } }

@@ -176,9 +176,11 @@ fn dry_runs(site: &Site) {
         ("monitoring.coreos.com", "PrometheusRule", "prometheusrules", "Namespaced"),
         ("snapshot.storage.k8s.io", "VolumeSnapshot", "volumesnapshots", "Namespaced"),
         ("snapshot.storage.k8s.io", "VolumeSnapshotClass", "volumesnapshotclasses", "Cluster"),
+        ("cbt.storage.k8s.io", "SnapshotMetadataService", "snapshotmetadataservices", "Cluster"),
     ] {
         let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
-        let versions = json!([{"name": "v1", "served": true, "storage": true, "schema": schema}]);
+        let version = if group.starts_with("cbt") { "v1beta1" } else { "v1" };
+        let versions = json!([{"name": version, "served": true, "storage": true, "schema": schema}]);
         let spec =
             json!({"group": group, "names": {"kind": kind, "plural": plural}, "scope": scope, "versions": versions});
         let metadata = json!({"annotations": {"api-approved.kubernetes.io": "unapproved, a stand-in"}});

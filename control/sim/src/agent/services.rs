@@ -83,6 +83,7 @@ service! {
         prepare_head(PrepareHeadRequest) -> PrepareHeadResponse;
         discard_head(DiscardHeadRequest) -> DiscardHeadResponse;
         list_replica_snapshots(ListReplicaSnapshotsRequest) -> ListReplicaSnapshotsResponse;
+        compare_snapshots(CompareSnapshotsRequest) -> CompareSnapshotsResponse;
         send_snapshot(SendSnapshotRequest) -> SendSnapshotResponse;
     }
 }

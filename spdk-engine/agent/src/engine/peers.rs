@@ -16,13 +16,13 @@ use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
 use pb::replicas_client::ReplicasClient;
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use uuid::Uuid;
 
 use crate::error::AgentError;
 use crate::replica::{HeadRequest, Holder, PartRequest, Promotion, Replicas, SnapshotRequest};
 use crate::state::MemberWish;
-use crate::tls::TlsFiles;
+use crate::tls::{self, TlsFiles};
 
 /// Deadline of connecting to another agent.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
@@ -193,7 +193,7 @@ impl Peers {
         let channel = match known {
             Some(channel) => channel,
             None => {
-                let channel = self.connect(agent).inspect_err(|error| {
+                let channel = tls::channel(agent, self.tls.as_ref(), CONNECT_DEADLINE).inspect_err(|error| {
                     tracing::error!(agent, %error, "cannot speak to the agent");
                 });
                 let channel = channel.map_err(|_| PromoteError::Unreachable)?;
@@ -202,17 +202,6 @@ impl Peers {
             }
         };
         Ok(ReplicasClient::new(channel))
-    }
-
-    fn connect(&self, agent: &str) -> Result<Channel, Box<dyn std::error::Error + Send + Sync>> {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let endpoint = Endpoint::from_shared(format!("{scheme}://{agent}"))?.connect_timeout(CONNECT_DEADLINE);
-        let endpoint = match &self.tls {
-            Some(tls) => endpoint.tls_config(tls.client()?)?,
-            None => endpoint,
-        };
-        // Lazy: the channel reconnects by itself, and every call has its own deadline.
-        Ok(endpoint.connect_lazy())
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<String, Channel>> {

@@ -338,6 +338,33 @@ impl Replicas {
         copies::send(&disk, lvol, base, request).await
     }
 
+    /// Where a replica's snapshot may differ from another one, or from zeroes: a part of that, from a byte on.
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub async fn compare_snapshots(
+        &self,
+        name: &str,
+        (snapshot, base): (Uuid, Option<Uuid>),
+        first: u64,
+    ) -> Result<pb::CompareSnapshotsResponse, AgentError> {
+        let handle = self.owner(name)?;
+        let Located { disk, lvol, base } = ask(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
+        if !disk.plane.has_mirror() {
+            return Err(AgentError::Forbidden(format!(
+                "replica '{name}' lies on a stock data plane, which cannot compare"
+            )));
+        }
+        let cluster_bytes = disk.cluster_bytes.max(1);
+        let found = disk.plane.client.addax_lvol_get_difference(&lvol, base.as_deref(), first / cluster_bytes).await?;
+        Ok(pb::CompareSnapshotsResponse {
+            cluster_bytes,
+            clusters: found.differing_clusters,
+            next_byte: found.next_cluster.saturating_mul(cluster_bytes),
+            size_bytes: found.clusters.saturating_mul(cluster_bytes),
+        })
+    }
+
     /// Deletes a snapshot. Absent is fine.
     ///
     /// # Errors

@@ -88,6 +88,17 @@ pub struct DifferencePart {
     pub max_clusters: u64,
 }
 
+/// Where a part of a snapshot may differ from another one.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct Difference {
+    /// Where to go on.
+    pub next_cluster: u64,
+    /// Clusters in all.
+    pub clusters: u64,
+    /// In ascending order.
+    pub differing_clusters: Vec<u64>,
+}
+
 /// What was copied of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct CopiedPart {
@@ -123,6 +134,20 @@ impl Client {
         let value = serde_json::to_value(part)
             .map_err(|error| RpcError::Answer { method: method.to_owned(), reason: error.to_string() })?;
         self.call_as(method, value, deadline).await
+    }
+
+    /// Where a snapshot may differ from `base`, or from zeroes, from a cluster on. Only `addax-engine` can tell.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_get_difference(
+        &self,
+        lvol: &str,
+        base: Option<&str>,
+        first: u64,
+    ) -> Result<Difference, RpcError> {
+        let params = json!({"lvol_name": lvol, "base_name": base, "first_cluster": first, "max_clusters": 8192});
+        self.call_as("addax_lvol_get_difference", params, CALL_DEADLINE).await
     }
 
     /// Puts a snapshot beneath an lvol, which goes on to read as it did, and copies so many clusters for that at most; how many

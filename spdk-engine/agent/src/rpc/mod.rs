@@ -23,7 +23,7 @@ pub use addax::{
     MirrorPlace, MirrorState, PendingSwap, PlaneInfo,
 };
 pub use framing::{Framer, FramingError, VALUE_BYTES_MAX};
-pub use lvol::{CopiedPart, DifferencePart, Kin, Lvol, Lvstore, NewLvstore};
+pub use lvol::{CopiedPart, Difference, DifferencePart, Kin, Lvol, Lvstore, NewLvstore};
 pub use raid::{RaidBdev, RaidProcess, RaidProgress};
 pub use spdk::{AttachParams, Bdev, Controller, Listener, Namespace, NewSubsystem, PathUse, Subsystem};
 

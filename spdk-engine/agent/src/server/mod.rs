@@ -227,6 +227,17 @@ impl pb::replicas_server::Replicas for Services {
         }
     }
 
+    async fn compare_snapshots(
+        &self,
+        request: Request<pb::CompareSnapshotsRequest>,
+    ) -> Answer<pb::CompareSnapshotsResponse> {
+        let pb::CompareSnapshotsRequest { name, snapshot, base, first_byte } = request.into_inner();
+        let compared = async {
+            self.replicas.compare_snapshots(&name, (parse_snapshot(&snapshot)?, parse_base(&base)?), first_byte).await
+        };
+        answer(compared.await)
+    }
+
     async fn list_replica_snapshots(
         &self,
         request: Request<pb::ListReplicaSnapshotsRequest>,

@@ -1,4 +1,4 @@
-//! Copying to another device what makes a snapshot differ from another one, a part at a time.
+//! What makes a snapshot differ from another one: told, or copied to another device, a part at a time.
 //!
 //! *What it is.* What two volumes of a store show at the same place is the same when it is the same cluster of the disk. So the
 //! maps say what has to be copied onto a copy of one snapshot to make it one of the other, whatever the chains between them look
@@ -13,7 +13,7 @@ use crate::{
     error::Error,
     store::{IN_FLIGHT, Inner},
     sync::all,
-    types::{CopiedPart, CopyPart},
+    types::{CopiedPart, CopyPart, Difference},
 };
 use std::rc::Rc;
 
@@ -23,16 +23,9 @@ const LOOK_MAX: u64 = 1 << 16;
 const PIECE: u64 = 1 << 20;
 
 impl Inner {
-    pub(crate) async fn copy_difference(
-        &self,
-        blob: &Rc<Blob>,
-        base: Option<&Rc<Blob>>,
-        target: &Rc<dyn Device>,
-        part: CopyPart,
-    ) -> Result<CopiedPart, Error> {
+    pub(crate) fn difference(&self, blob: &Blob, base: Option<&Rc<Blob>>, part: CopyPart) -> Result<Difference, Error> {
         self.check_loaded()?;
-        let (cluster, clusters, block) = (self.cluster_size(), blob.num_clusters(), target.block_size());
-        for one in base.into_iter().chain([blob]) {
+        for one in base.map(Rc::as_ref).into_iter().chain([blob]) {
             one.check()?;
             if !one.data_read_only() {
                 return Err(Error::NotPermitted(format!("{:?} is not read-only", one.name())));
@@ -41,6 +34,28 @@ impl Inner {
                 return Err(Error::Invalid(format!("{:?} rests on an external device", one.name())));
             }
         }
+        let clusters = blob.num_clusters();
+        let (mut next, end) = (part.first, clusters.min(part.first.saturating_add(LOOK_MAX)));
+        let (mut view, mut under) = (blob.map.view(), base.map(|base| base.map.view()));
+        let mut differing = Vec::new();
+        while next < end && (differing.len() as u64) < part.most.max(1) {
+            if view.place(next).cluster() != under.as_mut().and_then(|under| under.place(next).cluster()) {
+                differing.push(next);
+            }
+            next += 1;
+        }
+        Ok(Difference { differing, next, clusters })
+    }
+
+    pub(crate) async fn copy_difference(
+        &self,
+        blob: &Rc<Blob>,
+        base: Option<&Rc<Blob>>,
+        target: &Rc<dyn Device>,
+        part: CopyPart,
+    ) -> Result<CopiedPart, Error> {
+        let Difference { differing: wanted, next, clusters } = self.difference(blob, base, part)?;
+        let (cluster, block) = (self.cluster_size(), target.block_size());
         if target.size_bytes() < clusters * cluster {
             let (has, needs) = (target.size_bytes(), clusters * cluster);
             return Err(Error::Invalid(format!("the target has {has} bytes; {needs} are needed")));
@@ -49,18 +64,6 @@ impl Inner {
             return Err(Error::Invalid(format!("blocks of {block} bytes do not divide those of the store")));
         }
         let _running = self.operations.enter_now();
-        let (mut next, end) = (part.first, clusters.min(part.first.saturating_add(LOOK_MAX)));
-        let mut wanted = Vec::new();
-        {
-            let (mut view, mut under) = (blob.map.view(), base.map(|base| base.map.view()));
-            while next < end && (wanted.len() as u64) < part.most.max(1) {
-                let at = view.place(next).cluster();
-                if at != under.as_mut().and_then(|under| under.place(next).cluster()) {
-                    wanted.push(next);
-                }
-                next += 1;
-            }
-        }
         all(IN_FLIGHT, wanted.iter().map(|n| self.copy_shown(blob, *n, target))).await?;
         if !wanted.is_empty() && target.write_cache() {
             target.flush().await?;

@@ -1,4 +1,6 @@
-//! Methods by which a disk gets snapshots that it missed, which SPDK lacks.
+//! Methods by which snapshots are compared, and a disk gets those that it missed, which SPDK lacks.
+//!
+//! `addax_lvol_get_difference` tells a part of the clusters at which a snapshot may differ from another one, or from zeroes. It reads no data.
 //!
 //! `addax_lvol_copy_difference` copies a part of what makes a snapshot differ from another one onto a device, and answers when that is
 //! durable there. The caller drives it part by part, so a copy can be resumed anywhere, by any source. It keeps the node's limit on
@@ -9,22 +11,54 @@
 
 use std::rc::Rc;
 
-use lvol_core::CopyPart;
+use lvol_core::{BlobId, CopyPart};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::volume_calls::{applied, describe};
 use super::{failed, find_volume, late};
 use crate::app::App;
-use crate::bdev::lvol::stores::{Lvols, MODULE};
+use crate::bdev::lvol::stores::{LvolStore, Lvols, MODULE};
 use crate::bdev::registry::Access;
 use crate::rpc::params::{decode, decode_failed};
-use crate::rpc::{Methods, RpcResult, When};
+use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 /// Adds the methods.
 pub fn register(m: &mut Methods) {
+    m.add("addax_lvol_get_difference", When::Runtime, |app, p| async move { get(&app, p).await });
     m.add("addax_lvol_copy_difference", When::Runtime, |app, p| async move { copy(&app, p).await });
     m.add("addax_lvol_rebase", When::Runtime, |app, p| async move { rebase(&app, p).await });
+}
+
+/// Another volume of the same store.
+fn beside(lvols: &Lvols, store: &Rc<LvolStore>, name: &str) -> Result<BlobId, RpcError> {
+    let (other, volume) = find_volume(lvols, name)?;
+    if Rc::ptr_eq(store, &other) { Ok(volume.blob()) } else { Err(late(libc::EINVAL)) }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Look {
+    lvol_name: String,
+    base_name: Option<String>,
+    #[serde(deserialize_with = "crate::rpc::params::whole")]
+    first_cluster: u64,
+    #[serde(deserialize_with = "crate::rpc::params::whole")]
+    max_clusters: u64,
+}
+
+async fn get(app: &App, params: Option<Value>) -> RpcResult {
+    let request: Look = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
+    let base = request.base_name.map(|name| beside(&lvols, &store, &name)).transpose()?;
+    let (blob, part) = (volume.blob(), CopyPart { first: request.first_cluster, most: request.max_clusters });
+    let found = lvols.on_owner(&store, move |_, owned| async move {
+        let base = base.map(|base| owned.lvol(base)).transpose()?;
+        owned.lvol(blob)?.difference(base.as_ref(), part)
+    });
+    let found = found.await.map_err(|e| failed(&e))?;
+    Ok(json!({ "next_cluster": found.next, "clusters": found.clusters, "differing_clusters": found.differing }))
 }
 
 #[derive(Deserialize)]
@@ -43,16 +77,7 @@ async fn copy(app: &App, params: Option<Value>) -> RpcResult {
     let request: Part = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
-    let base = match &request.base_name {
-        Some(name) => {
-            let (other, base) = find_volume(&lvols, name)?;
-            if !Rc::ptr_eq(&store, &other) {
-                return Err(late(libc::EINVAL));
-            }
-            Some(base.blob())
-        }
-        None => None,
-    };
+    let base = request.base_name.map(|name| beside(&lvols, &store, &name)).transpose()?;
     let desc = app.registry().open(&request.bdev_name, Access::WriteOne(MODULE), |_| {});
     let desc = desc.map_err(|e| late(e.errno()))?;
     let (blob, entry) = (volume.blob(), std::sync::Arc::clone(desc.entry()));
@@ -84,11 +109,7 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
     let request: Rebase = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
-    let (parent_store, parent) = find_volume(&lvols, &request.parent_name)?;
-    if !Rc::ptr_eq(&store, &parent_store) {
-        return Err(late(libc::EINVAL));
-    }
-    let (blob, parent) = (volume.blob(), parent.blob());
+    let (blob, parent) = (volume.blob(), beside(&lvols, &store, &request.parent_name)?);
     let done = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let former = lvol.info().parent;

@@ -184,6 +184,11 @@ fn a_snapshot_is_copied_in_parts_and_put_beneath_a_volume() {
         let bytes = pattern(3, 2 * CLUSTER);
         assert_eq!(e.write(DATA[0], "v", 5 * CLUSTER_BLOCKS, bytes.clone()).await, Status::SUCCESS);
         e.snapshot("v", "s2").await;
+        for (base, first, differing) in [(None, 1, json!([1, 2, 5, 6])), (Some("lvs/s1"), 0, json!([5, 6]))] {
+            let look = json!({ "lvol_name": "lvs/s2", "base_name": base, "first_cluster": first, "max_clusters": 9 });
+            let told = json!({ "next_cluster": 64, "clusters": 64, "differing_clusters": differing });
+            assert_eq!(e.ok("addax_lvol_get_difference", look).await, told);
+        }
         let method = "addax_lvol_copy_difference";
         let part = |lvol: &str, base: Option<&str>, first: u64| json!({ "lvol_name": lvol, "base_name": base, "bdev_name": "T", "first_cluster": first, "max_clusters": 1 });
         e.refused(method, part("lvs/x", None, 0), -19, "No such device").await;

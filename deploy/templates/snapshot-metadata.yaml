@@ -1,0 +1,30 @@
+{{- with .Values.csi.snapshotMetadata }}
+{{- if .tlsSecret -}}
+apiVersion: v1
+kind: Service
+metadata: {{- include "addax.metadata" "addax-snapshot-metadata" | nindent 2 }}
+spec:
+  selector: { app.kubernetes.io/name: addax-csi-controller }
+  ports: [{ name: metadata, port: 6443, targetPort: metadata }]
+---
+apiVersion: cbt.storage.k8s.io/v1beta1
+kind: SnapshotMetadataService
+metadata: { name: csi.addax.io }
+spec:
+  address: addax-snapshot-metadata.addax-system:6443
+  audience: csi.addax.io
+  caCert: {{ required "csi.snapshotMetadata.caCert is needed with its tlsSecret" .caCert | b64enc }}
+{{- if $.Values.networkPolicy.create }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "addax.metadata" "addax-snapshot-metadata" | nindent 2 }}
+spec:
+  podSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
+  policyTypes: [Ingress, Egress]
+  # Callers prove themselves by tokens.
+  ingress: [{ ports: [{ port: metadata }] }]
+  egress: [{ ports: [{ port: {{ $.Values.ports.agent }} }] }]
+{{- end }}
+{{- end }}
+{{- end }}
