@@ -1,7 +1,8 @@
 //! The controller's end of one transaction: it takes what Authentication Send brings and gives what Authentication Receive asks for.
-//! Of what both ends allow it chooses the strongest. Anything out of turn fails the transaction for good.
+//! Of what both ends allow it chooses the strongest hash, and the group that is nearest above 128 bits of strength.
+//! Anything out of turn fails the transaction for good.
 
-use crate::group::Exchange;
+use crate::group::{Exchange, Group};
 use crate::message::{self, Message};
 use crate::psk::Psk;
 use crate::{Agreement, Challenge, Concatenation, Failure, Hash, Prover, Terms};
@@ -83,8 +84,8 @@ impl Transaction {
                 }
                 self.terms.concatenation = concatenation;
                 let hash = self.terms.hashes().find(|hash| hashes.contains(&(*hash as u8))).ok_or(Failure::Hash)?;
-                let group =
-                    self.terms.groups().filter(|group| groups.contains(&(*group as u8))).max().ok_or(Failure::Group)?;
+                let group = Group::best(self.terms.groups().filter(|group| groups.contains(&(*group as u8))));
+                let group = group.ok_or(Failure::Group)?;
                 let (challenge, exchange) = (Challenge::new(hash)?, Exchange::new(group)?);
                 let public = exchange.public()?;
                 let asked =

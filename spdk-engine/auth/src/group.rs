@@ -50,6 +50,13 @@ impl Group {
     pub const ALL: [Self; 6] =
         [Self::Null, Self::Ffdhe2048, Self::Ffdhe3072, Self::Ffdhe4096, Self::Ffdhe6144, Self::Ffdhe8192];
 
+    /// The cheapest of 3072 bits or more, else the strongest. Every queue has an exchange of its own, also while I/O waits for a
+    /// host to connect again, and the largest group costs ten times as much.
+    pub(crate) fn best(groups: impl Iterator<Item = Self>) -> Option<Self> {
+        let (enough, weaker): (Vec<_>, Vec<_>) = groups.partition(|group| *group >= Self::Ffdhe3072);
+        enough.into_iter().min().or(weaker.into_iter().max())
+    }
+
     pub(crate) fn prime(self) -> Vec<u8> {
         let (bytes, own): (usize, u32) = match self {
             Self::Null => return Vec::new(),

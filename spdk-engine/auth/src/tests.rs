@@ -174,3 +174,12 @@ proptest! {
         prop_assert!(host.is_err() && (host_knows || !admitted));
     }
 }
+
+#[test]
+fn the_group_is_strong_enough_and_no_dearer() {
+    let best = |groups: &[Group]| Group::best(groups.iter().copied());
+    assert_eq!(best(&Group::ALL), Some(Group::Ffdhe3072));
+    assert_eq!(best(&[Group::Ffdhe8192, Group::Ffdhe2048]), Some(Group::Ffdhe8192));
+    assert_eq!(best(&[Group::Ffdhe2048, Group::Null]), Some(Group::Ffdhe2048));
+    assert_eq!(best(&[]), None);
+}
