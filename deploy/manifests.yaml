@@ -555,7 +555,7 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
-      # All of them speak to the API server and to each other alone.
+      # They speak to the API server and to each other; only for the metadata of snapshots also to agents and to backups.
       containers:
         - name: driver
           image: "localhost/addax:0.1.0"
@@ -650,7 +650,8 @@ spec:
             capabilities: { drop: [ALL] }
             seccompProfile: { type: RuntimeDefault }
           volumeMounts: [{ name: socket, mountPath: /csi }]
-      volumes: [{ name: socket, emptyDir: {} }]
+      volumes:
+        - { name: socket, emptyDir: {} }
 ---
 # Source: addax/templates/steward.yaml
 apiVersion: apps/v1
