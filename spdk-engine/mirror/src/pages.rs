@@ -466,6 +466,8 @@ impl Core {
                 return;
             }
             let Some(page) = sums.encode(region, stamp) else { return };
+            // Already now: a save that is given up for a new write has reached some disks, and a later one must replace it.
+            sums.paged(region);
             (save.page, save.done) = (Some((stamp, page.into())), LegMask::EMPTY);
         }
         let Some(block) = self.sums().map(|table| table.area.page(region)) else { return };
@@ -482,9 +484,6 @@ impl Core {
             self.send_page(leg, Owner::PageWrite { region }, op, out);
         }
         if save.sent.is_empty() && need.without(save.done).is_empty() {
-            if let Some(table) = self.sums_mut() {
-                table.paged(region);
-            }
             return;
         }
         self.pages.saves.push(save);

@@ -42,6 +42,13 @@ fn rule_18_a_clean_record_means_that_everything_was_flushed() {
     }
 }
 
+/// Found among a million seeds: a page of checksums was on its way when its region was written again; then the whole region became
+/// unknown, which was thought not worth a page. The old one counted, and good data was refused.
+#[test]
+fn a_page_of_checksums_that_was_given_up_is_replaced() {
+    assert_eq!(run(&Scenario::new(38_514)).violation, None);
+}
+
 /// Rule 18: an engine that dies with writes in flight leaves members unequal. The next one makes just those regions
 /// equal whose bit is set (each run checks that), and copies nobody in full.
 #[test]
