@@ -84,6 +84,9 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
         add(&mut total, &outcome);
+        if (seed + 1).is_multiple_of(50_000) {
+            eprintln!("up to seed {seed}: {failed} failed");
+        }
     }
     let rate = (args.seeds.end - args.seeds.start) as f64 / began.elapsed().as_secs_f64();
     println!(

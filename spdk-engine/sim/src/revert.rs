@@ -119,6 +119,12 @@ impl Replica {
         true
     }
 
+    /// Takes the rot out of all that it may yet serve.
+    pub(crate) fn cure(&mut self) {
+        let spares = self.heads.values_mut().map(|spare| &mut spare.disk);
+        spares.chain([&mut self.media]).for_each(|disk| disk.change(crate::rot::cured));
+    }
+
     /// The machine loses power.
     pub(crate) fn heads_lose_power(&mut self, rng: &mut Rng) {
         for spare in self.heads.values_mut() {

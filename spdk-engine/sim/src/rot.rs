@@ -16,6 +16,7 @@ use std::sync::Arc;
 use mirror_core::{HostId, Input, IoId, LegError, LegId, Payload, SumOptions};
 
 use crate::engine::{Flight, Job};
+use crate::replica::Replica;
 use crate::rng::Rng;
 use crate::world::{EngineRef, REPLICAS, ToReplica, World, replica_id};
 
@@ -115,7 +116,7 @@ impl World {
 
     /// The disks are well again.
     pub(crate) fn cure_disks(&mut self) {
-        self.replicas.iter_mut().for_each(|replica| replica.media.change(cured));
+        self.replicas.iter_mut().for_each(Replica::cure);
     }
 
     /// What a leg has read goes to the core with its checksums.
