@@ -620,7 +620,9 @@ impl World {
                             state.conn = conn;
                             process.instances.insert(replica, facts.instance.clone());
                             self.feed_core(me, Input::LegInstance { leg, instance: facts.instance });
+                            self.rots.replays = true;
                             self.feed_core(me, Input::LegBack { leg, cache_lost: changed });
+                            self.rots.replays = false;
                         }
                     }
                     Some(None) if !connect => self.feed_core(me, Input::LegFenced { leg }),
@@ -856,7 +858,9 @@ impl World {
                         self.joined(me, leg);
                     }
                     CoreEvent::LegLost { .. } => self.outcome.leaves += 1,
-                    CoreEvent::ReadFailed { leg, lba, error: LegError::Corrupt, .. } => self.refused(me, leg, lba),
+                    CoreEvent::ReadFailed { leg, lba, blocks, error: LegError::Corrupt } => {
+                        self.refused(me, leg, lba, blocks)
+                    }
                     CoreEvent::RemoveRefused { leg } => self.removal_refused(me, leg),
                     CoreEvent::MetaFailed { leg, .. } => {
                         if let Some(process) = self.process(me)

@@ -33,7 +33,7 @@ pub(crate) struct DiskIo {
 }
 
 /// What is on a disk after its data was deleted: nothing that any host wrote.
-const WIPED: u64 = (1 << 51) + 1;
+pub(crate) const WIPED: u64 = (1 << 51) + 1;
 
 /// Bytes that the disk writes at once, whatever happens.
 const SECTOR: usize = 512;

@@ -13,10 +13,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mirror_core::{HostId, Input, IoId, LegError, LegId, Payload, SumOptions};
+use mirror_core::{HostId, Input, IoId, LegError, LegId, Op, Payload, SumOptions};
 
+use crate::client::ClientOp;
 use crate::engine::{Flight, Job};
-use crate::replica::Replica;
+use crate::replica::{Replica, WIPED};
 use crate::rng::Rng;
 use crate::world::{EngineRef, REPLICAS, ToReplica, World, replica_id};
 
@@ -34,6 +35,8 @@ pub(crate) struct Rots {
     fickle: Option<Rng>,
     /// Blocks that have rotten on some disk: members may say different things of them, or have.
     places: BTreeSet<u64>,
+    /// The core is being told that a leg is back, and sends it what it has missed.
+    pub(crate) replays: bool,
 }
 
 impl Rots {
@@ -42,7 +45,7 @@ impl Rots {
         let wanted = rng.permille(600);
         let mut choices = Rng::new(seed.rotate_left(41) ^ 0xc401_ce55);
         let fickle = choices.permille(300).then_some(choices);
-        Self { rng, wanted, fickle, places: BTreeSet::new() }
+        Self { rng, wanted, fickle, places: BTreeSet::new(), replays: false }
     }
 
     /// How the next engine keeps checksums: few in memory, so that pages are read again.
@@ -129,7 +132,8 @@ impl World {
                 *value & ROT != 0 && core.claims(*lba, 1) && !core.is_right(*lba, 1, &[sum(**value)])
             };
             let wrong = (lba..).zip(values).find(knows_better).map(|(lba, _)| lba);
-            if values.iter().any(|value| value & ROT != 0) {
+            // Here the connection of an engine that was replaced can outlast its replica's deletion.
+            if values.iter().any(|value| value & ROT != 0 || *value == WIPED) {
                 process.rotten.insert((leg, lba));
             }
             if let Payload::Host(id) = payload {
@@ -151,8 +155,17 @@ impl World {
     }
 
     /// The core refuses what a leg has read.
-    pub(crate) fn refused(&mut self, me: EngineRef, leg: LegId, lba: u64) {
+    pub(crate) fn refused(&mut self, me: EngineRef, leg: LegId, lba: u64, blocks: u32) {
         self.outcome.refused += 1;
+        // Zeroes are values like any here, which the core is told only after the turn in which it has sent them again.
+        let zeroes = |op: &ClientOp| {
+            matches!(op.op, Op::Unmap | Op::WriteZeroes)
+                && op.lba < lba + u64::from(blocks)
+                && lba < op.lba + u64::from(op.blocks)
+        };
+        if self.rots.replays && self.ops.values().any(zeroes) {
+            return;
+        }
         if self.process(me).is_some_and(|p| !p.rotten.contains(&(leg, lba))) {
             self.fail(format!("block {lba} of {leg:?} is refused although it holds what was written"));
         }
@@ -170,11 +183,7 @@ impl World {
         let (payload, changes) = (Payload::Probe, (0, 0));
         process.io.insert(io, Flight { leg, payload, sent: now, hashes: None, sums: Some(lba), changes });
         let data = vec![0; blocks as usize];
-        self.send_replica(
-            me,
-            state.replica,
-            ToReplica::Io { conn, epoch, io, leg, op: mirror_core::Op::Read, lba, data },
-        );
+        self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op: Op::Read, lba, data });
     }
 
     /// A replica has answered that. What nobody knows the checksum of is well again: else it would be learned.

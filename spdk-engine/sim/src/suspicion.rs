@@ -37,9 +37,10 @@ impl Losses {
         }
     }
 
-    /// The first member is reached after none was: the others are not judged by the time before.
+    /// The first member is reached after none was: the others are not judged by the time before, unless they have been.
     fn restart(&mut self, now: u64) {
-        self.lost.values_mut().for_each(|since| *since = now);
+        let unjudged = self.lost.iter_mut().filter(|(replica, _)| !self.asked.contains_key(replica));
+        unjudged.for_each(|(_, since)| *since = now);
     }
 
     /// A swap is asked for that leaves these out.
