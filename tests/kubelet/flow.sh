@@ -160,6 +160,6 @@ removal() {
 	eventually on_node '! pidof addax addax-engine'
 }
 
-[ $# != 0 ] || set -- install guides classes metadata deaths removal
+[ $# != 0 ] || set -- install guides classes metadata deaths
 for part; do $part; done
 step passed

@@ -1,5 +1,5 @@
 //! A cluster of one real node: API server, controllers, scheduler and snapshot controller here; kubelet, containerd and every pod of
-//! the chart in the guest. It runs the script `$ADDAX_KUBELET_RUN` against that cluster, and passes if that does. `make kubelet`.
+//! the chart in the guest. It runs the script `$ADDAX_KUBELET_RUN` against that cluster, then removes Addax. `make kubelet`.
 //!
 //! All of it has a network of its own, with a tap device to the guest, so nothing in there asks who calls. The script finds
 //! `$KUBECONFIG`, `$SIDECARS` (what was built of `tests/sidecars`), the programs in its `$PATH`, and a shell of the node at port 23.
@@ -76,11 +76,13 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
     let text = std::fs::read_to_string(folder.path().join("kubeconfig")).unwrap();
     guest.check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/node"), PATIENCE).unwrap();
 
-    let passed = shell(
-        "kubectl wait --for=create --timeout=10m node/node-1 && ${ADDAX_KUBELET_RUN:-tests/kubelet/flow.sh}",
-        &variables,
-    );
-    assert!(passed, "{}", guest.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", PATIENCE).unwrap());
+    let passes = |script: &str| {
+        let passed = shell(script, &variables);
+        assert!(passed, "{}", guest.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", PATIENCE).unwrap());
+    };
+    passes("kubectl wait --for=create --timeout=10m node/node-1 && ${ADDAX_KUBELET_RUN:-tests/kubelet/flow.sh}");
+    // Before the removal, in which pods outlast their rights.
     let refused = api.refusals().unwrap();
     assert_eq!(Vec::from_iter(refused.iter().filter(|what| what.contains("addax-system:"))), Vec::<&String>::new());
+    passes("tests/kubelet/flow.sh removal");
 }
