@@ -21,8 +21,8 @@ use crate::replica::{Replica, WIPED};
 use crate::rng::Rng;
 use crate::world::{EngineRef, REPLICAS, ToReplica, World, replica_id};
 
-/// Set in a value that a disk has changed.
-const ROT: u64 = 1 << 60;
+/// Set in a value that a disk has changed; in none that is written.
+const ROT: u64 = 1 << 61;
 /// Blocks that one checksum covers.
 pub(crate) const SUM_BLOCKS: u32 = 1;
 
