@@ -30,17 +30,18 @@ impl Losses {
 
     /// A connection to `replica` is there; `alone` when no member had one.
     pub(crate) fn back(&mut self, replica: usize, now: u64, alone: bool) {
-        self.lost.remove(&replica);
-        self.gone.remove(&replica);
         if alone {
             self.restart(now);
         }
+        self.lost.remove(&replica);
+        self.gone.remove(&replica);
     }
 
-    /// The first member is reached after none was: the others are not judged by the time before, unless they have been.
+    /// The first member is reached after none was: the others are not judged by the time before, unless their window was over
+    /// before the last one was lost.
     fn restart(&mut self, now: u64) {
-        let unjudged = self.lost.iter_mut().filter(|(replica, _)| !self.asked.contains_key(replica));
-        unjudged.for_each(|(_, since)| *since = now);
+        let last = self.lost.values().copied().max().unwrap_or(0);
+        self.lost.values_mut().filter(|since| **since + GRACE_LONG_NS > last).for_each(|since| *since = now);
     }
 
     /// A swap is asked for that leaves these out.
