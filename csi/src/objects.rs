@@ -3,8 +3,8 @@
 use std::fmt::{Debug, Display};
 use std::time::Duration;
 
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
-use kube::{Api, Client, Resource};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::{Api, Client, Resource, ResourceExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -73,6 +73,15 @@ impl Objects {
     pub async fn delete<K: Kind>(&self, name: &str) -> Result<()> {
         match ask(self.api::<K>().delete(name, &DeleteParams::default())).await {
             Err(status) if status.code() != Code::NotFound => Err(status),
+            _ => Ok(()),
+        }
+    }
+
+    /// The same, unless it has changed since it was read.
+    pub async fn delete_as_seen<K: Kind>(&self, object: &K) -> Result<()> {
+        let seen = Preconditions { resource_version: object.resource_version(), uid: object.uid() };
+        match ask(self.api::<K>().delete(&object.name_any(), &DeleteParams::default().preconditions(seen))).await {
+            Err(status) if ![Code::NotFound, Code::Aborted].contains(&status.code()) => Err(status),
             _ => Ok(()),
         }
     }

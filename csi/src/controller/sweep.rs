@@ -1,5 +1,5 @@
 //! Removes what calls have left that were cut short and never repeated: snapshots that were not confirmed or whose clone is made,
-//! tickets without hosts, requests to freeze, retired volumes without snapshots.
+//! volumes that were not made before their snapshot went, tickets without hosts, requests to freeze, retired volumes without snapshots.
 //!
 //! *Invariant.* Another controller may be at work, so only what two rounds have seen is taken for left: they are further apart than
 //! any call takes.
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use addax_api::{ResourceExt, Snapshot, Volume, VolumeAttachment};
 
-use super::{Controller, snapshots, tickets};
+use super::{Controller, snapshots, tickets, volumes};
 use crate::objects::is_deleting;
 use crate::{Result, freeze, names};
 
@@ -39,6 +39,13 @@ async fn round(controller: &Controller, before: &BTreeSet<String>) -> Result<BTr
         let is_useless = !snapshots::is_confirmed(snapshot) || controller.is_spent(snapshot).await?;
         if is_useless && is_left(snapshot.uid().unwrap_or_default()) {
             controller.forget(&snapshot.name_any()).await?;
+        }
+    }
+    for volume in objects.list::<Volume>("").await? {
+        let Some(snapshot) = volumes::waits_for(&volume) else { continue };
+        // Nobody was given it, so nobody will delete it.
+        if objects.find::<Snapshot>(snapshot).await?.is_none() && is_left(volume.uid().unwrap_or_default()) {
+            objects.delete_as_seen(&volume).await?;
         }
     }
     for attachment in objects.list::<VolumeAttachment>("").await? {
@@ -101,14 +108,19 @@ mod tests {
             )
             .await;
         }
+        for (name, snapshot, is_ours) in [("coming", "good", true), ("mine", "gone", false), ("vain", "gone", true)] {
+            let annotations = if is_ours { json!({names::ORIGIN: r#"{"parameters": {}}"#}) } else { json!({}) };
+            let spec = json!({"size": addax_api::MIB, "source": {"snapshot": snapshot}});
+            put::<Volume>(objects, name, json!({"annotations": annotations}), spec).await;
+        }
         put::<Snapshot>(objects, "by-hand", json!({}), json!({"volume": "busy"})).await;
         let held = json!({"volume": "busy", "tickets": {tickets::HOLD: {"type": "csi-controller", "nodeID": "n"}}});
         put::<VolumeAttachment>(objects, "busy", json!({}), held).await;
 
         let (controller, mut seen) = (Controller::new(objects.clone()), BTreeSet::new());
         for (volumes, snapshots, frozen, tickets) in [
-            ("busy needed spent", "by-hand good half in-use orphan", "busy", 1),
-            ("busy needed", "by-hand good in-use", "", 0),
+            ("busy coming mine needed spent vain", "by-hand good half in-use orphan", "busy", 1),
+            ("busy coming mine needed", "by-hand good in-use", "", 0),
         ] {
             seen = round(&controller, &seen).await.unwrap();
             assert_eq!(listed::<Volume>(objects, "").await, volumes);

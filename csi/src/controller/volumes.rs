@@ -61,6 +61,12 @@ pub fn present_size(volume: &Volume) -> Option<i64> {
     Some(volume.status.as_ref()?.config.as_ref()?.size)
 }
 
+/// The snapshot out of which a volume of the driver is still to be made.
+pub fn waits_for(volume: &Volume) -> Option<&str> {
+    let is_begun = is_live(volume) && Origin::of(volume).is_some() && present_size(volume).is_none();
+    volume.spec.source.as_ref().filter(|_| is_begun).map(|source| source.snapshot.as_str())
+}
+
 /// What the first of these conditions says that does not hold.
 pub fn lacking(volume: &Volume, types: &[&str]) -> String {
     let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
@@ -122,7 +128,7 @@ impl Controller {
         while present_size(&volume).is_none() {
             let why = lacking(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALISED]);
             patience.pause(format!("volume {name} is still being made: {why}")).await?;
-            volume = self.objects.get(&name).await?;
+            volume = self.volume(&name).await?;
         }
         if matches!(origin.source, Some(Source::Volume(_))) {
             self.forget(&clone_snapshot(&name)).await?;
