@@ -6,7 +6,7 @@ set -euo pipefail
 [ -n "${IS_APART:-}" ] || IS_APART=1 exec unshare --mount "$0"
 root=$WORK/root
 
-for need in buildah:buildah modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client; do
+for need in buildah:buildah crun:crun modprobe:kmod mkfs.btrfs:btrfs-progs cryptsetup:cryptsetup-bin nbd-client:nbd-client; do
 	command -v "${need%:*}" >/dev/null || apt-get install -y -qq --no-install-recommends "${need#*:}" >/dev/null
 done
 [ -x "$CACHE/kubernetes/bin/kubelet" ] ||
@@ -21,7 +21,7 @@ if [[ ${ADDAX_KUBELET_RUN:-} = *storage-e2e* ]]; then
 	CGO_ENABLED=0 nice go build -C tests/storage-e2e -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/"
 fi
 # Unpacked, not installed: the package would start a daemon.
-(cd "$WORK" && apt-get download -qq containerd runc containernetworking-plugins 2>/dev/null &&
+(cd "$WORK" && apt-get download -qq containerd containernetworking-plugins 2>/dev/null &&
 	for package in ./*.deb; do dpkg-deb -x "$package" debian; done)
 
 mkdir "$root"
@@ -31,11 +31,13 @@ cp -a "$CACHE"/kernel-*/lib/modules/"$release" "$root/lib/modules"
 depmod -b "$root" "$release"
 mkdir -p "$root"/{etc/cni/net.d,etc/containerd,opt/cni/bin,var/log}
 cp "$WORK"/debian/usr/lib/cni/{ptp,host-local,loopback} "$root/opt/cni/bin"
-for program in "$WORK"/debian/usr/{bin/containerd,bin/containerd-shim-runc-v2,sbin/runc} "$CACHE/kubernetes/bin/kubelet" \
-	$(command -v mount umount losetup blockdev); do
+for program in "$WORK"/debian/usr/{bin/containerd,bin/containerd-shim-runc-v2} "$CACHE/kubernetes/bin/kubelet" \
+	$(command -v crun mount umount losetup blockdev); do
 	cp "$program" "$root/sbin"
 	for library in $(ldd "$program" | grep -o '/[^ ]*'); do install -D "$library" "$root$library"; done
 done
+# Under emulation it starts a container in a fraction of the time that runc takes.
+ln -s crun "$root/sbin/runc"
 cp tests/kubelet/node "$root/sbin"
 
 builder=(buildah --root "$WORK/buildah" --runroot "$WORK/buildah-run")

@@ -67,9 +67,13 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
         folder.path().display()
     );
     // These come after the usual ones, and hold. Programs in Go ask for the time all the time, which is cheap only with the TSC, and
-    // that is sound only on one processor. Wide vectors are slow to emulate.
-    let faster =
-        ["-cpu", "Westmere", "-append", "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable volume=/dev/vda"];
+    // that is sound only on one processor. Wide vectors are slow to emulate, and a program at a new address is translated anew.
+    let faster = [
+        "-cpu",
+        "Westmere",
+        "-append",
+        "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable norandmaps volume=/dev/vda",
+    ];
     let qemu_options = options.split(' ').chain(faster).map(str::to_owned).collect();
     let config = GuestConfig { memory_mib: 4096, qemu_options, cpus: 1, ..GuestConfig::default() };
     let guest = Guest::boot(config).unwrap();
