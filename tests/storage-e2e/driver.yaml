@@ -11,6 +11,7 @@ DriverInfo:
     persistence: true
     block: true
     fsGroup: true
+    volumeMountGroup: true
     exec: true
     multipods: true
     snapshotDataSource: true
