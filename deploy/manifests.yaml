@@ -583,7 +583,7 @@ spec:
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
           imagePullPolicy: IfNotPresent
-          args: ["--csi-address=/csi/csi.sock","--extra-create-metadata","--default-fstype=ext4","--leader-election","--timeout=120s"]
+          args: ["--csi-address=/csi/csi.sock","--extra-create-metadata","--default-fstype=ext4","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true
@@ -597,7 +597,7 @@ spec:
         - name: attacher
           image: registry.k8s.io/sig-storage/csi-attacher:v4.12.0
           imagePullPolicy: IfNotPresent
-          args: ["--csi-address=/csi/csi.sock","--default-fstype=ext4","--leader-election","--timeout=120s"]
+          args: ["--csi-address=/csi/csi.sock","--default-fstype=ext4","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true
@@ -611,7 +611,7 @@ spec:
         - name: resizer
           image: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
           imagePullPolicy: IfNotPresent
-          args: ["--csi-address=/csi/csi.sock","--handle-volume-inuse-error=false","--leader-election","--timeout=120s"]
+          args: ["--csi-address=/csi/csi.sock","--handle-volume-inuse-error=false","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true
@@ -639,7 +639,7 @@ spec:
         - name: snapshotter
           image: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
           imagePullPolicy: IfNotPresent
-          args: ["--csi-address=/csi/csi.sock","--feature-gates=CSIVolumeGroupSnapshot=false","--leader-election","--timeout=120s"]
+          args: ["--csi-address=/csi/csi.sock","--feature-gates=CSIVolumeGroupSnapshot=false","--timeout=120s","--leader-election","--leader-election-lease-duration=15s","--leader-election-renew-deadline=10s","--leader-election-retry-period=5s"]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
           securityContext:
             runAsNonRoot: true

@@ -36,6 +36,7 @@ manager:
 
 csi:
   controllerReplicas: 2
+  leaseSeconds: 15
   snapshots: auto
   groupSnapshots: auto
   snapshotMetadata: { tlsSecret: "", caCert: "" }

@@ -97,7 +97,10 @@ spec:
           livenessProbe: { httpGet: { path: /healthz, port: 9809 }, periodSeconds: 20, timeoutSeconds: 15, failureThreshold: 6 }
           volumeMounts: [{ name: socket, mountPath: /csi }{{ if $metadata }}, { name: tls, mountPath: /etc/addax/tls, readOnly: true }{{ end }}]
         {{- /* The driver waits 100 s at most before it says what for. */}}
-        {{- $leads := list "--leader-election" "--timeout=120s" }}
+        {{- $leads := list "--timeout=120s" "--leader-election" }}
+        {{- range $name, $thirds := dict "lease-duration" 3 "renew-deadline" 2 "retry-period" 1 }}
+        {{- $leads = append $leads (printf "--leader-election-%s=%ds" $name (div (mul $.Values.csi.leaseSeconds $thirds) 3)) }}
+        {{- end }}
         {{- $sidecars := list
           (concat (list "provisioner" "--extra-create-metadata" "--default-fstype=ext4") $leads)
           (concat (list "attacher" "--default-fstype=ext4") $leads)

@@ -7,7 +7,7 @@
 # They need a second node, a shell on the node by SSH, or the images of agnhost, nginx and glibc.
 CANNOT='different node|Disruptive|Serial|subPath|allow exec|concurrently access'
 
-helm status addax -n addax-system >/dev/null 2>&1 || install
+helm status addax -n addax-system >/dev/null 2>&1 || install --set csi.leaseSeconds=180
 kubectl apply -f deploy/examples/attributes-class.yaml
 step "external storage"
 "$SIDECARS/storage-e2e" -storage.testdriver tests/storage-e2e/driver.yaml -repo-root . -ginkgo.no-color -ginkgo.v -ginkgo.silence-skips \
