@@ -344,13 +344,18 @@ fn without_nvme_tcp_ublk_is_chosen_and_without_that_nbd() {
     let linux = Linux::boot(&of);
     // These frontends need the engine beside the plugin: the whole cluster is in the guest.
     linux.run(
-        "addax --dir /c -q up --nodes 1 --disk-size 1GiB; cp /c/kubeconfig /csi
+        "killall socat # The relays have its ports.
+        addax --dir /c -q up --nodes 1 --disk-size 1GiB; cp /c/kubeconfig /csi
         addax --dir /c setting set default-replica-count 1
         addax --dir /c setting set node-lease-duration-seconds 120",
     );
     linux.start("controller", "", "controller");
-    for (module, device) in [("nvme-tcp", "/dev/ublkb"), ("ublk_drv", "/dev/nbd")] {
-        linux.run(&format!("rmmod {module} 2>/dev/null || true; find /lib/modules -name '{module}.ko*' | xargs rm"));
+    // In this order, since the engine keeps hold of ublk's module once it has used it.
+    let hide = "for module in nvme-tcp ublk_drv; do
+        rmmod $module 2>/dev/null || true; find /lib/modules -name $module.ko\\* -exec mv {} {}.hidden ';'; done";
+    let restore = "hidden=$(find /lib/modules -name 'ublk_drv.*hidden'); mv $hidden ${hidden%.hidden}";
+    for (modules, device) in [(hide, "/dev/nbd"), (restore, "/dev/ublkb")] {
+        linux.run(modules);
         linux.start(
             "node",
             "ADDAX_LOG=info,addax_csi=debug",
