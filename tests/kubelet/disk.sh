@@ -17,8 +17,9 @@ done
 	cp -r --no-preserve=mode "$(go list -m -f '{{.Dir}}' github.com/kubernetes-csi/external-snapshotter/client/v8)/config/crd" "$SIDECARS"
 )
 cp "$CSI_PROGRAMS"/* "$SIDECARS"
-if [[ ${ADDAX_KUBELET_RUN:-} = *storage-e2e* ]]; then
-	CGO_ENABLED=0 nice go build -C tests/storage-e2e -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/"
+is_e2e() { [[ ${ADDAX_KUBELET_RUN:-} = *storage-e2e* ]]; }
+if is_e2e; then
+	CGO_ENABLED=0 nice go build -C tests/storage-e2e -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/" . tool
 fi
 # Unpacked, not installed: the package would start a daemon.
 (cd "$WORK" && apt-get download -qq containerd containernetworking-plugins 2>/dev/null &&
@@ -67,8 +68,23 @@ for name in docker.io/library/busybox:1.37 registry.k8s.io/e2e-test-images/busyb
 	names+=("$name")
 	image "$name" "$WORK/busybox" 'CMD ["sh"]'
 done
-names+=("$(grep -o 'registry.k8s.io/pause.*' deploy/values.yaml)")
-image "${names[-1]}" "$WORK/busybox" 'ENTRYPOINT ["/bin/sh", "-c", "trap exit TERM; sleep 1000000 & wait"]'
+pause=$(grep -o 'registry.k8s.io/pause.*' deploy/values.yaml)
+names+=("$pause")
+image "$pause" "$WORK/busybox" 'ENTRYPOINT ["/bin/sh", "-c", "trap exit TERM; sleep 1000000 & wait"]'
+if is_e2e; then
+	# Of nginx and glibc-dns-testing those tests want only the usual tools.
+	for tool in dd ls nsenter; do
+		cp --remove-destination "$(command -v $tool)" "$WORK/busybox/bin"
+		for library in $(ldd "$(command -v $tool)" | grep -o '/[^ ]*'); do install -D "$library" "$WORK/busybox$library"; done
+	done
+	for name in glibc-dns-testing:2.1.1 nginx:1.27.0-2; do
+		names+=("registry.k8s.io/e2e-test-images/$name")
+		image "${names[-1]}" "$WORK/busybox" 'CMD ["sh"]'
+	done
+	cp "$SIDECARS/agnhost" "$WORK/busybox"
+	names+=(registry.k8s.io/e2e-test-images/agnhost:2.66.1)
+	image "${names[-1]}" "$WORK/busybox" $'ENTRYPOINT ["/agnhost"]\nCMD ["pause"]'
+fi
 
 # Unpacked here, where that is not emulated.
 cat >"$WORK/containerd.toml" <<EOF
@@ -88,7 +104,7 @@ kill $containerd && wait $containerd
 cat >"$root/etc/containerd/config.toml" <<EOF
 version = 2
 [plugins."io.containerd.grpc.v1.cri"]
-sandbox_image = "${names[-1]}"
+sandbox_image = "$pause"
 disable_apparmor = true
 stats_collect_period = 600
 EOF

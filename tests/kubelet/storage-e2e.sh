@@ -1,11 +1,11 @@
 #!/bin/bash
-# Kubernetes' external-storage tests that a single node with BusyBox alone can run.
+# Kubernetes' external-storage tests that a single node can run.
 # FOCUS chooses among them; arguments are theirs (-ginkgo.dry-run lists what would run).
 # shellcheck source=tests/kubelet/common.sh
 . "$(dirname "$0")/common.sh"
 
-# They need a second node, a shell on the node by SSH, or the images of agnhost, nginx and glibc.
-CANNOT='different node|Disruptive|Serial|subPath|allow exec|concurrently access'
+# They need a second node, a shell on the node by SSH, the images of a volume populator, or a node that is fast.
+CANNOT='different node|Disruptive|any volume data source|-performance'
 
 helm status addax -n addax-system >/dev/null 2>&1 || install --set csi.leaseSeconds=180
 kubectl apply -f deploy/examples/attributes-class.yaml
