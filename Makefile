@@ -117,8 +117,8 @@ csi-guest: setup programs ## the CSI node plugin on a real Linux kernel: file sy
 k8s: setup programs ## the suites on a real kube-apiserver alone
 	$(TEST) --test 'k8s*' --test controllers -- --test-threads=1
 
-kubelet: setup programs ## the chart on a real kubelet in the guest, with the sidecars (RUN=tests/kubelet/flow.sh; root, micromamba, CSI_PROGRAMS)
-	ADDAX_KUBELET_RUN=$(RUN) $(TEST) --test kubelet -- --ignored --nocapture
+kubelet: setup programs build ## the chart on a real kubelet in the guest, with the sidecars (RUN=tests/kubelet/flow.sh; root, micromamba, CSI_PROGRAMS)
+	ADDAX_BIN_DIR=$(TARGET)/release ADDAX_KUBELET_RUN=$(RUN) $(TEST) --test kubelet -- --ignored --nocapture
 
 sim: ## the mirror's simulator over SEEDS (make sim SEEDS=0..20000)
 	$(CARGO) run --release -p engine-sim -- --seeds $(SEEDS)

@@ -68,9 +68,10 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
     );
     // These come after the usual ones, and hold. Programs in Go ask for the time all the time, which is cheap only with the TSC, and
     // that is sound only on one processor. Wide vectors are slow to emulate, and a program at a new address is translated anew.
+    // QEMU 7.2 can leave a pointer's bits in the flags after CMPXCHG16B, of which the kernel then dies.
     let faster = [
         "-cpu",
-        "Westmere",
+        "Westmere,-cx16",
         "-append",
         "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable norandmaps volume=/dev/vda",
     ];
