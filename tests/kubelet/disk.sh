@@ -72,8 +72,8 @@ pause=$(grep -o 'registry.k8s.io/pause.*' deploy/values.yaml)
 names+=("$pause")
 image "$pause" "$WORK/busybox" 'ENTRYPOINT ["/bin/sh", "-c", "trap exit TERM; sleep 1000000 & wait"]'
 if is_e2e; then
-	# Of nginx and glibc-dns-testing those tests want only the usual tools.
-	for tool in dd ls nsenter; do
+	# Of nginx and glibc-dns-testing those tests want only the usual tools, and a shell that does not prefer BusyBox's.
+	for tool in dd ls nsenter sh; do
 		cp --remove-destination "$(command -v $tool)" "$WORK/busybox/bin"
 		for library in $(ldd "$(command -v $tool)" | grep -o '/[^ ]*'); do install -D "$library" "$WORK/busybox$library"; done
 	done
