@@ -31,7 +31,7 @@ fn shell(script: &str, variables: &[(&str, &Path)]) -> bool {
 }
 
 #[test]
-#[ignore = "builds the sidecars, and takes half an hour under emulation"]
+#[ignore = "builds the sidecars, and takes a quarter of an hour under emulation"]
 fn the_chart_serves_pods_on_a_real_kubelet() {
     if std::env::var_os("CSI_PROGRAMS").is_none() {
         return eprintln!(
