@@ -2,7 +2,8 @@
 //!
 //! *Flow.* group by device and block size → prepare both sides → for each cell, pairs: floor, Addax, stock target → the
 //! engine at rest. The order within a pair changes from pair to pair, so that neither side always runs on a machine that
-//! the other has warmed.
+//! the other has warmed. A device that is compared with its plain one is made anew for each pair, and so is that: where a
+//! process's memory happens to lie makes it some percent faster or slower for all its life, which is more than they differ by.
 //!
 //! *When things fail.* A side that cannot be prepared fails its cells with the reason, or is left out with a note when it
 //! just lacks the device. SIGINT and SIGTERM end the race at the next run: its processes, frozen ones too, are killed.
@@ -268,6 +269,19 @@ fn plain_device(course: &Course<'_>, device: Device, lba: u32) -> Option<Result<
     Some(made.and_then(|()| Contestant::prepare(&course.addax, plain, lba, &folder, course.args.target_cpu)))
 }
 
+/// Other processes for a device and its plain one; each in its turn gets its memory first.
+fn renew(course: &Course<'_>, cell: &Cell, sides: &mut Sides, plain_first: bool) {
+    // The old ones have the same sockets.
+    (sides.addax, sides.plain) = (Err(Absence::Unable), None);
+    let plain = || plain_device(course, cell.device, cell.lba());
+    let early = plain_first.then(plain);
+    sides.addax = Contestant::prepare(&course.addax, cell.device, cell.lba(), course.folder, course.args.target_cpu);
+    match early.unwrap_or_else(plain).transpose() {
+        Ok(plain) => sides.plain = plain,
+        Err(why) => sides.addax = Err(Absence::Failed(format!("its plain device: {why}"))),
+    }
+}
+
 fn progress(done: usize, total: usize, began: Instant) -> String {
     let left = match done {
         0 => String::new(),
@@ -288,18 +302,15 @@ fn pairs(course: &Course<'_>, cell: &Cell, sides: &mut Sides, progress: &str) ->
         plain: Vec::new(),
         failures: Vec::new(),
     };
-    let Sides { addax, spdk, plain } = sides;
-    let addax = match addax {
-        Ok(contestant) => contestant,
-        Err(why) => {
-            result.failures.push(format!("addax: {why}"));
-            return Ok(result);
-        }
-    };
     for pair in 0..course.args.pairs {
         course.check()?;
         course.teller.passing(&format!("{progress} {cell} pair {} of {}", pair + 1, course.args.pairs));
-        match self::pair(course, cell, addax, (spdk.as_mut(), plain.as_mut()), pair % 2 == 0) {
+        if pair > 0 && sides.plain.is_some() {
+            renew(course, cell, sides, pair % 2 == 1);
+        }
+        let Sides { addax, spdk, plain } = sides;
+        let ready = addax.as_mut().map_err(|why| format!("addax: {why}"));
+        match ready.and_then(|addax| self::pair(course, cell, addax, (spdk.as_mut(), plain.as_mut()), pair % 2 == 0)) {
             // Only whole pairs count, in each list at the same place.
             Ok(found) => {
                 result.floor.push(found.floor);
