@@ -36,11 +36,13 @@ impl Crowd {
         (start >> self.shift, end.saturating_sub(1).max(start) >> self.shift)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn add(&mut self, start: u64, end: u64) {
         self.live += 1;
         let (first, last) = self.granules(start, end);
-        if last - first >= WIDE {
+        if first == last {
+            self.buckets[bucket(first)] += 1;
+        } else if last - first >= WIDE {
             self.wide += 1;
         } else {
             (first..last + 1).for_each(|granule| self.buckets[bucket(granule)] += 1);
@@ -52,7 +54,9 @@ impl Crowd {
     pub(crate) fn remove(&mut self, start: u64, end: u64) {
         self.live -= 1;
         let (first, last) = self.granules(start, end);
-        if last - first >= WIDE {
+        if first == last {
+            self.buckets[bucket(first)] -= 1;
+        } else if last - first >= WIDE {
             self.wide -= 1;
         } else {
             (first..last + 1).for_each(|granule| self.buckets[bucket(granule)] -= 1);
@@ -60,13 +64,14 @@ impl Crowd {
     }
 
     /// True when no live range overlaps this one, which is not live. False says nothing.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn is_free(&self, start: u64, end: u64) -> bool {
         let (first, last) = self.granules(start, end);
         if self.wide > 0 || last - first >= WIDE {
             return self.live == 0;
         }
-        (first..last + 1).all(|granule| self.buckets[bucket(granule)] == 0)
+        let is_empty = |granule| self.buckets[bucket(granule)] == 0;
+        is_empty(first) && (first + 1..last + 1).all(is_empty)
     }
 }
 

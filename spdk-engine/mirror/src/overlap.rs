@@ -171,11 +171,17 @@ impl<T: Copy> RangeLocks<T> {
         self.insert(start, end, kind.into(), None, owner)
     }
 
-    /// Whether `[start, end)` is certain to be granted at once.
+    /// Whether `[start, end)` overlaps no live range, so that it is granted at once.
     #[must_use]
-    #[inline]
+    #[inline(always)]
     pub fn is_free(&self, start: u64, end: u64) -> bool {
-        self.crowd.is_free(start, end)
+        self.crowd.is_free(start, end) || self.meets_none(start, end)
+    }
+
+    /// The filter doubts one of sixty random writes at depth 32, and a look at all ranges costs less than the general way.
+    #[cold]
+    fn meets_none(&self, start: u64, end: u64) -> bool {
+        !self.ranges.iter().any(|range| range.overlaps(start, end))
     }
 
     /// Whether it is certain that nothing waits for this live range, nor it for anything.
