@@ -6,7 +6,8 @@
 //!
 //! *Invariants.* The size is bounded by the number of keys. One consumer waits in [`Queue::next`]; any number add. A
 //! key leaves only when a pass has succeeded: failures wait longer and longer ([`FIRST_DELAY`] to [`LONGEST_DELAY`]),
-//! but are tried for ever. A new reason to look at a key does not wait for the delay.
+//! but are tried for ever. A new reason to look at a key does not wait for the delay, and a pass that got a step
+//! further before it failed begins the delays anew.
 //!
 //! *At rest* nothing wakes: there is a timer only while some key waits for one.
 
@@ -105,6 +106,14 @@ impl<K: Clone + Ord + Hash> Queue<K> {
                     () = tokio::time::sleep_until(due) => {}
                 },
             }
+        }
+    }
+
+    /// The pass over a key has changed something: whatever fails next has not failed before. Else work of many steps,
+    /// of which each needs a second try, would end up waiting [`LONGEST_DELAY`] for each.
+    pub fn progressed(&self, key: &K) {
+        if let Some(entry) = self.lock().entries.get_mut(key) {
+            (entry.failures, entry.conflicts) = (0, 0);
         }
     }
 

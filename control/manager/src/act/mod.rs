@@ -102,6 +102,8 @@ impl std::fmt::Debug for Call<'_> {
 struct Pass {
     versions: HashMap<Key, String>,
     requeue_at: Option<Timestamp>,
+    /// Whether the last action made a new version of an object.
+    has_changed: bool,
 }
 
 impl Pass {
@@ -151,6 +153,9 @@ impl Actor {
                 self.lock().entry(key.clone()).or_default().insert(written);
             }
             result?;
+            if std::mem::take(&mut pass.has_changed) {
+                self.store.queue(key.kind).progressed(key);
+            }
         }
         Ok(pass.requeue_at)
     }
@@ -200,6 +205,7 @@ impl Actor {
         match self.ask(call, self.api::<K>().create(&params, object)).await {
             Ok(new) => {
                 tracing::info!(object = ?call, "done");
+                pass.has_changed = true;
                 self.take(pass, new);
                 Ok(())
             }
@@ -225,6 +231,7 @@ impl Actor {
         match answer {
             Ok(new) => {
                 tracing::debug!(object = ?call, %patch, "done");
+                pass.has_changed = new.resource_version().as_deref() != Some(pass.version(object));
                 self.take(pass, new);
                 Ok(())
             }

@@ -107,6 +107,33 @@ async fn a_write_by_an_old_version_is_a_conflict_and_makes_the_snapshot_new() {
 }
 
 #[tokio::test]
+async fn only_a_pass_that_changes_something_forgets_the_failures_before_it() {
+    use crate::queue::Outcome::{Conflict, Failed};
+    use futures::FutureExt;
+    let world = world().await;
+    world.volume("v").await;
+    let (queue, new) = (world.store.queue(Kind::Volume), world.touch("v").await);
+    let run = || {
+        queue.add(key());
+        assert_eq!(queue.next().now_or_never(), Some(key()));
+    };
+    for outcome in [Conflict, Failed].repeat(20) {
+        run();
+        queue.done(&key(), outcome);
+    }
+    let touch = Action::PatchSpec { object: new.clone(), patch: json!({"metadata": {"labels": {"touched": "yes"}}}) };
+    for (action, is_repeated_at_once) in [(touch, false), (own(&new, "n1"), true)] {
+        run();
+        world.act(vec![action]).await.unwrap();
+        // The write may have woken the key; a pass that begins now is repeated only for its conflict.
+        queue.done(&key(), Failed);
+        run();
+        queue.done(&key(), Conflict);
+        assert_eq!(queue.depth() == (1, 0), is_repeated_at_once);
+    }
+}
+
+#[tokio::test]
 async fn what_is_not_confirmed_ends_the_pass() {
     let world = world().await;
     let old = world.volume("v").await;
