@@ -1,5 +1,6 @@
 //! The way from managers to an API server, whichever that is: it notes what they write, and fails as it is told.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use axum::body::Body;
@@ -11,6 +12,10 @@ use tokio_util::sync::CancellationToken;
 use tower::BoxError;
 
 use crate::lock;
+
+/// The most faults in a row that a storm has for the writes of one path. Delays double: without a bound, the time that a storm costs
+/// would have no mean.
+const FAULTS_IN_A_ROW: u32 = 4;
 
 /// What goes wrong.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +44,7 @@ struct State {
     cut: CancellationToken,
     requests: u64,
     faults: u64,
+    in_a_row: HashMap<String, u32>,
     writes: Vec<String>,
 }
 
@@ -78,9 +84,13 @@ impl Link {
         let is_met = match state.weather {
             Weather::Fine => false,
             Weather::Away => true,
-            Weather::Refused(_) | Weather::LostAnswers => {
-                writes && addax_plan::hash::hash(&[&state.requests.to_string()]) & 1 == 0
+            Weather::Refused(_) | Weather::LostAnswers if writes => {
+                let is_drawn = addax_plan::hash::hash(&[&state.requests.to_string()]) & 1 == 0;
+                let in_a_row = state.in_a_row.entry(request.uri().path().to_owned()).or_default();
+                *in_a_row = if is_drawn && *in_a_row < FAULTS_IN_A_ROW { *in_a_row + 1 } else { 0 };
+                *in_a_row > 0
             }
+            Weather::Refused(_) | Weather::LostAnswers => false,
             Weather::CutWatches => watches,
         };
         state.faults += u64::from(is_met);
