@@ -49,11 +49,10 @@ image() {
 	"${builder[@]}" build -q --isolation chroot -f "$WORK/Containerfile" -t "$1" "$2" >/dev/null
 }
 deploy/images/roots.sh "$PROGRAMS" "$WORK/ours/roots"
-image localhost/roots "$WORK/ours" ''
 version=$(sed -n 's/^appVersion: //p' deploy/Chart.yaml)
 for name in addax addax-node; do
 	names+=("localhost/$name:$version")
-	"${builder[@]}" build -q --isolation chroot --build-arg ROOTS=localhost/roots --target $name -t "${names[-1]}" deploy/images >/dev/null
+	"${builder[@]}" build -q --isolation chroot --build-context build="$WORK/ours" --target $name -t "${names[-1]}" deploy/images >/dev/null
 done
 while read -r name; do
 	names+=("$name") program=$(basename "${name%:*}")
