@@ -17,7 +17,16 @@ spec:
       containers:
         - name: copy
           image: docker.io/library/busybox:1.37
-          command: [sh, -ec, "cp -a /old/. /new && sync && diff -r /old /new"]
+          # Not `diff -r`: it fails on links to nowhere, and on the lost+found of the new file system.
+          command:
+            - sh
+            - -ec
+            - |
+              cp -a /old/. /new
+              sync
+              sums() { cd "$1" && find . -type f -exec sha256sum {} + | sort; }
+              sums /old >/tmp/sums
+              sums /new | diff /tmp/sums -
           volumeMounts: [{ name: old, mountPath: /old, readOnly: true }, { name: new, mountPath: /new }]
       volumes:
         - { name: old, persistentVolumeClaim: { claimName: first } }
