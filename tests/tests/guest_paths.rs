@@ -5,12 +5,15 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use e2e::engine::Engine;
-use e2e::guest::{Guest, GuestConfig};
+use e2e::guest::{Guest, GuestConfig, NO_SIGPIPE};
 use e2e::spdk::free_port;
 use serde_json::{Value, json};
 
 const NQN: &str = "nqn.2026-11.io.addax:volume:guest";
 const PATIENCE: Duration = Duration::from_secs(900);
+/// What tells why a host does not go on.
+const HOST_STATE: &str = "grep . /sys/class/nvme/*/state /sys/block/nvme*/ana_state /sys/block/nvme*/inflight
+    for pid in $(pidof fio); do cat /proc/$pid/stack; done; cat /tmp/fio.log; dmesg | tail -n 30";
 
 /// One of the engines over a file.
 struct Side {
@@ -50,18 +53,18 @@ impl Side {
         self.rpc("bdev_get_iostat", json!({"names": ["disk"]}))["bdevs"][0]["num_write_ops"].as_u64().unwrap()
     }
 
-    fn until(&self, done: impl Fn() -> bool) {
+    fn until(&self, guest: &Guest, done: impl Fn() -> bool) {
         let began = Instant::now();
         while !done() {
-            assert!(began.elapsed() < PATIENCE / 4, "{}", self.engine.log());
+            assert!(began.elapsed() < PATIENCE / 4, "{}\n{:#?}", self.engine.log(), guest.check(HOST_STATE, PATIENCE));
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
     /// Waits until it has been written some more.
-    fn serves(&self) {
+    fn serves(&self, guest: &Guest) {
         let before = self.writes();
-        self.until(|| self.writes() > before + 300);
+        self.until(guest, || self.writes() > before + 300);
     }
 }
 
@@ -95,18 +98,18 @@ fn discovery_failover_both_ways_and_a_hundred_connects() {
 
     let fio = "until [ -e stop ]; do
         fio --name=verify --filename=/dev/$(part device) --ioengine=libaio --direct=1 --iodepth=8 --rw=randwrite --bs=4k --size=8m \
-            --verify=crc32c --verify_backlog=128 --verify_fatal=1 --randseed=$RANDOM --output-format=json; done";
-    let fio = guest.spawn(&script(fio)).unwrap();
-    one.serves();
+            --verify=crc32c --verify_backlog=128 --verify_fatal=1 --randseed=$RANDOM --output-format=json 2>>fio.log; done";
+    let fio = guest.spawn(&script(&[NO_SIGPIPE, fio].concat())).unwrap();
+    one.serves(&guest);
     assert_eq!(other.writes(), 0);
     for (from, to) in [(&one, &other), (&other, &one), (&one, &other)] {
         from.becomes("inaccessible");
         to.becomes("optimized");
-        to.serves();
+        to.serves(&guest);
     }
     other.engine.kill().unwrap();
     one.becomes("optimized");
-    one.serves();
+    one.serves(&guest);
     run("touch stop");
     let reports = fio.wait(PATIENCE).unwrap().success().unwrap();
     let mut longest_ns = 0;
@@ -130,5 +133,7 @@ fn discovery_failover_both_ways_and_a_hundred_connects() {
         done; [ -z \"$(part controller)\" ]"
     ));
     assert_eq!(queues("io_qpairs"), before + 100);
-    one.until(|| ["admin", "io", "unassociated"].iter().all(|kind| queues(&format!("current_{kind}_qpairs")) == 0));
+    one.until(&guest, || {
+        ["admin", "io", "unassociated"].iter().all(|kind| queues(&format!("current_{kind}_qpairs")) == 0)
+    });
 }

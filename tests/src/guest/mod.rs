@@ -34,6 +34,10 @@ use image::Image;
 /// The address at which the guest finds this machine's 127.0.0.1.
 pub const HOST_ADDRESS: &str = "10.0.2.2";
 
+/// Begins a script that does I/O while its target is killed. Linux's nvme-tcp sends from the process that submits, and without
+/// `MSG_NOSIGNAL`: one that meets the broken connection first gets SIGPIPE, although its I/O is repeated and succeeds.
+pub const NO_SIGPIPE: &str = "trap '' PIPE\n";
+
 /// How often a wait for the start of QEMU looks again.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

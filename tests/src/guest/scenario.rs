@@ -246,7 +246,7 @@ struct Writer<'guest> {
 
 impl<'guest> Writer<'guest> {
     fn start(guest: &'guest Guest) -> Result<Self> {
-        let job = guest.spawn(WRITER)?;
+        let job = guest.spawn(&[super::NO_SIGPIPE, WRITER].concat())?;
         Ok(Self { guest, job })
     }
 

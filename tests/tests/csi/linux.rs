@@ -300,10 +300,8 @@ fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
     let linux = Linux::boot(&of);
     let (node, claim) = (linux.plugin(1, "", ""), of.create("v", 32, "", &[]));
     let at = node.start(&claim);
-    let writing = linux
-        .guest
-        .spawn(&format!("while [ ! -e /stop ]; do date | dd of={at}/file conv=fsync || exit 1; sleep 0.2; done"))
-        .unwrap();
+    let writer = format!("while [ ! -e /stop ]; do date | dd of={at}/file conv=fsync || exit 1; sleep 0.2; done");
+    let writing = linux.guest.spawn(&[e2e::guest::NO_SIGPIPE, &writer].concat()).unwrap();
     let writes = || linux.run(&format!("date | timeout 120 dd of={at}/other conv=fsync"));
     let keys = || linux.run("cat /sys/class/nvme/*/dhchap_secret");
     let old = keys();
