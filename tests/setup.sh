@@ -22,6 +22,7 @@ need xz xz-utils
 need zstd zstd
 need mkfs.xfs xfsprogs
 need qemu-img qemu-utils
+need jq jq
 need nbdinfo libnbd-bin
 need ip iproute2
 need nsenter util-linux

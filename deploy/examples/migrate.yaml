@@ -17,11 +17,12 @@ spec:
       containers:
         - name: copy
           image: docker.io/library/busybox:1.37
-          # Not `diff -r`: it fails on links to nowhere, and on the lost+found of the new file system.
+          # Not `diff -r`: it fails on links to nowhere. Databases refuse a folder that they do not know, and e2fsck makes its own anew.
           command:
             - sh
             - -ec
             - |
+              rmdir /new/lost+found 2>/dev/null || true
               cp -a /old/. /new
               sync
               sums() { cd "$1" && find . -type f -exec sha256sum {} + | sort; }

@@ -22,11 +22,10 @@ eventually() {
 	done
 }
 
-# Runs the blocks of a page that are marked `sh`, as a reader would.
+root=$PWD
 follow() {
-	step "$1"
-	# shellcheck disable=SC2016  # they are no substitution
-	bash -exo pipefail -c "$(sed -n '/^```sh$/,/^```$/{/^```/d;p}' "$1")"
+	step "$*"
+	"$root/tests/follow.sh" "$root/$1" "${@:2}"
 }
 
 # One node, and a slow one.

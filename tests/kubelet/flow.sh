@@ -59,6 +59,62 @@ guides() {
 	all_is_gone
 }
 
+care() {
+	kubectl apply -f deploy/examples/first.yaml
+	await condition=Ready pod/first
+	(cd "$WORK" && follow docs/TROUBLESHOOTING.md)
+	follow docs/UPGRADE.md 'Another release'
+	before=$(authorities)
+	follow docs/INSTALL.md Certificates
+	eventually trusts_none_of "$before"
+	inside first 'echo hello >/data/greeting && sync'
+	kubectl apply -f deploy/examples/clone.yaml
+	await condition=Ready pod/clone
+	inside clone 'grep hello /data/greeting'
+	kubectl delete -f deploy/examples/clone.yaml -f deploy/examples/first.yaml
+	all_is_gone
+}
+# What the manager and the agent are given: of each certificate the line with its serial number.
+authorities() { on_node 'grep -h -A1 BEGIN /var/lib/kubelet/pods/*/volumes/*/tls/ca.crt' | grep -v '^--'; }
+trusts_none_of() { now=$(authorities) && [ -n "$now" ] && ! grep -qF "$1" <<<"$now"; }
+
+# foreign CLAIM MODE SOURCE: a volume of another system, and its claim.
+foreign() {
+	echo "{apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {storageClassName: old, volumeMode: $2, local: {path: $3},
+		accessModes: [ReadWriteOnce], capacity: {storage: 1Gi},
+		nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}" | apply
+	claim "$1" old "volumeMode: $2"
+}
+
+migration() {
+	# With what a careless copy, or comparison, stumbles over.
+	on_node 'mkdir -p /old/.hidden && cd /old && head -c 1000000 /dev/urandom >"a table" && ln "a table" twin && ln -s nowhere dangling &&
+		mkfifo pipe && chown -R 70:70 . && chmod 700 . && touch -d "2020-01-02 03:04" twin'
+	local listing='stat -c "%N %F %u %g %a %h" . .hidden *; stat -c %Y twin; md5sum twin'
+	foreign data-db-0 Filesystem /old
+	echo "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {selector: {matchLabels: {app: db}},
+		template: {metadata: {labels: {app: db}}, spec: {terminationGracePeriodSeconds: 1, containers: [{name: main,
+			image: 'docker.io/library/busybox:1.37', command: [sleep, '1000000'], volumeMounts: [{name: data, mountPath: /data}]}]}},
+		volumeClaimTemplates: [{metadata: {name: data},
+			spec: {storageClassName: old, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]}}" | apply
+	kubectl rollout status --timeout=15m statefulset/db
+	before=$(inside db-0 "cd /data; $listing")
+	follow docs/MIGRATING.md 'Files, from any claim'
+	inside db-0 'grep "^/dev/nvme.* /data " /proc/mounts'
+	diff <(echo "$before") <(inside db-0 "cd /data; $listing")
+	kubectl delete statefulset/db pvc/data-db-0 pv/data-db-0
+
+	device=$(on_node 'head -c 9999872 /dev/urandom >/old/device && /sbin/losetup -f --show /old/device')
+	foreign raw Block "$device"
+	follow docs/MIGRATING.md 'A block device'
+	pod moved 'volumeDevices: [{name: data, devicePath: /dev/data}]'
+	await condition=Ready pod/moved
+	[ "$(inside moved 'head -c 9999872 /dev/data | md5sum')" = "$(on_node 'md5sum </old/device')" ]
+	kubectl delete pod/moved pvc/{moved,raw} pv/raw
+	on_node "losetup -d $device && rm -r /old"
+	all_is_gone
+}
+
 classes() {
 	step "a block device, xfs, encryption, and limits that change"
 	kubectl apply -f deploy/examples/storage-classes.yaml -f deploy/examples/attributes-class.yaml
@@ -160,6 +216,6 @@ removal() {
 	eventually on_node '! pidof addax addax-engine'
 }
 
-[ $# != 0 ] || set -- install guides classes metadata deaths
+[ $# != 0 ] || set -- install guides care migration classes metadata deaths
 for part; do $part; done
 step passed

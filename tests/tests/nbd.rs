@@ -6,7 +6,10 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
+use e2e::cluster::LocalCluster;
 use e2e::engine::Engine;
+use e2e::helm::ROOT;
+use e2e::programs::program;
 use e2e::spdk::free_port;
 use serde_json::{Value, json};
 
@@ -26,6 +29,24 @@ fn shell(engine: &Engine, script: &str) -> String {
         Command::new("timeout").args(["300", "sh", "-exc", script]).current_dir(engine.folder()).output().unwrap();
     assert!(done.status.success(), "{done:?}\n{}", engine.log());
     String::from_utf8(done.stdout).unwrap()
+}
+
+#[test]
+fn an_image_moves_in_as_the_guide_says() {
+    let cluster = LocalCluster::up(3).unwrap();
+    let script = format!(
+        "qemu-img create -f qcow2 disk.qcow2 90M; qemu-io -c 'write -P 7 80M 3M' disk.qcow2; PATH=$PROGRAMS:$PATH
+        {ROOT}/tests/follow.sh {ROOT}/docs/MIGRATING.md 'An image, without Kubernetes'"
+    );
+    let mut shell = Command::new("timeout");
+    shell.args(["300", "sh", "-ec", &script]).current_dir(cluster.dir()).env("ADDAX_DIR", cluster.dir());
+    let done = shell.env("PROGRAMS", program("addax").unwrap().with_file_name("")).output().unwrap();
+    assert!(done.status.success(), "{done:?}");
+    let copies = cluster.images("imported", &[]).unwrap();
+    assert_eq!(copies.len(), 3);
+    for (_, copy) in copies {
+        assert!(copy[80 << 20..83 << 20] == vec![7; 3 << 20]);
+    }
 }
 
 #[test]

@@ -1,0 +1,30 @@
+# Copies the block device of the claim `first`, of any class, into the new claim `moved`. Nothing else may write to `first` meanwhile.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: { name: moved }
+spec:
+  storageClassName: addax
+  volumeMode: Block
+  accessModes: [ReadWriteOnce]
+  resources: { requests: { storage: 2Gi } }
+---
+apiVersion: batch/v1
+kind: Job
+metadata: { name: migrate }
+spec:
+  template:
+    spec:
+      restartPolicy: Never
+      containers:
+        - name: copy
+          image: docker.io/library/busybox:1.37
+          command:
+            - sh
+            - -ec
+            - |
+              dd if=/dev/old of=/dev/new bs=4M conv=fsync
+              dd if=/dev/new bs=4M iflag=direct | head -c "$(blockdev --getsize64 /dev/old)" | cmp /dev/old -
+          volumeDevices: [{ name: old, devicePath: /dev/old }, { name: new, devicePath: /dev/new }]
+      volumes:
+        - { name: old, persistentVolumeClaim: { claimName: first } }
+        - { name: new, persistentVolumeClaim: { claimName: moved } }
