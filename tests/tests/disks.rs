@@ -81,8 +81,11 @@ fn a_disk_from_its_creation_to_its_removal() {
     never_formatted(&cluster, &path("full"));
 
     // A volume on it moves to the node's other disk, under writes of which none is lost.
-    cluster.cli(&["disk", "disable", "node-1", "disk-1"]).unwrap();
-    assert_eq!(condition(&until(&cluster, "node-1", "disk-1", "Ready"), "Schedulable")["reason"], "Disabled");
+    let says = |verb: &str| {
+        let printed = cluster.json(&["disk", verb, "node-1", "disk-1"]).unwrap();
+        condition(&printed[0], "Schedulable")["reason"].clone()
+    };
+    assert_eq!(says("disable"), "Disabled");
     cluster.cli(&["volume", "create", "moved", "--size", "64MiB", "--replicas", "2"]).unwrap();
     assert_eq!(replicas(&until(&cluster, "node-1", "spare", "Ready")), 1);
     let target = cluster.attach("moved", "node-2", 60).unwrap();
@@ -94,7 +97,7 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert!(held.contains("1 replicas are on node-1/spare"), "{held}");
     let stuck = refused(&cluster, &["disk", "evict", "node-1", "spare", "--timeout", "3"]);
     assert!(stuck.contains("no place for a copy"), "{stuck}");
-    cluster.cli(&["disk", "enable", "node-1", "disk-1"]).unwrap();
+    assert_eq!(says("enable"), "Schedulable");
     cluster.cli(&["disk", "evict", "node-1", "spare"]).unwrap();
     assert_eq!(replicas(&show(&cluster, "node-1", "disk-1")), 1);
     load.signal(Signal::SIGTERM).unwrap();

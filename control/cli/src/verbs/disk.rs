@@ -217,6 +217,7 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
         DiskVerb::Evict { disk, no_wait, timeout } => {
             find_declared(client, &disk).await?;
             patch(client, &disk, json!({ "allowScheduling": false, "evictionRequested": true })).await?;
+            wait_shown(client, &disk.node, Some(&disk.name)).await;
             if !no_wait {
                 let bar = progress(quiet, format!("{}/{}: its replicas are being moved", disk.node, disk.name));
                 wait_empty(client, &disk.node, Some(&disk.name), Duration::from_secs(timeout)).await?;
@@ -351,6 +352,7 @@ async fn patch(client: &Client, disk: &DiskName, spec: Value) -> Result<()> {
 async fn change(client: &Client, disk: &DiskName, spec: Value, format: Format) -> Result<()> {
     find_declared(client, disk).await?;
     patch(client, disk, spec).await?;
+    wait_shown(client, &disk.node, Some(&disk.name)).await;
     print_one(client, disk, format).await
 }
 
@@ -472,6 +474,32 @@ async fn wait_ready(
         fingerprint: String::new(),
     };
     waited.await.map_err(late)?
+}
+
+/// Waits a moment until the status of that disk of the node, or of the node, tells what its spec says of scheduling: what is printed
+/// next would else be of before. The change itself holds without that.
+pub(super) async fn wait_shown(client: &Client, node: &str, disk: Option<&str>) {
+    let is_behind = |node: &Node| {
+        let status = node.status.as_ref()?;
+        let (allowed, evicts, conditions) = match disk {
+            None => (node.spec.allow_scheduling, node.spec.eviction_requested, &status.conditions),
+            Some(disk) => {
+                let spec = node.spec.disks.get(disk)?;
+                (spec.allow_scheduling, spec.eviction_requested, &status.disk_status.get(disk)?.conditions)
+            }
+        };
+        Some(match condition::get(conditions, CONDITION_SCHEDULABLE)?.reason.as_str() {
+            "Schedulable" => !allowed,
+            "Disabled" => allowed || evicts,
+            "Evicting" => allowed || !evicts,
+            _ => false,
+        })
+    };
+    let (nodes, shown) =
+        (api::<Node>(client), |node: Option<&Node>| (node.and_then(is_behind) != Some(true)).then_some(()));
+    if let Err(error) = wait_until(&nodes, node, LOOKED_AGAIN, "shown by a manager", shown).await {
+        eprintln!("the change is made; {error:#}");
+    }
 }
 
 /// Waits until no copy is on that disk of the node, or on any.

@@ -70,11 +70,14 @@ pub async fn run(client: &Client, verb: NodeVerb, format: Format, quiet: bool) -
             let evicts = (allow_scheduling == Some(true)).then_some(false);
             let fields =
                 json!({ "zone": zone, "tags": tags, "allowScheduling": allow_scheduling, "evictionRequested": evicts });
-            output::print(format, &HEADER, &[patch_spec(client, &name, given(&fields)?).await?], row)
+            patch_spec::<Node>(client, &name, given(&fields)?).await?;
+            disk::wait_shown(client, &name, None).await;
+            output::print(format, &HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
         NodeVerb::Evict { name, no_wait, timeout } => {
             let fields = json!({ "allowScheduling": false, "evictionRequested": true });
             patch_spec::<Node>(client, &name, given(&fields)?).await?;
+            disk::wait_shown(client, &name, None).await;
             if !no_wait {
                 let bar = progress(quiet, format!("{name}: its replicas are being moved"));
                 disk::wait_empty(client, &name, None, Duration::from_secs(timeout)).await?;
