@@ -1,0 +1,6 @@
+//! Integration tests of the agent, through its gRPC interface.
+#![allow(clippy::unwrap_used)]
+
+mod grpc;
+mod replica_node;
+mod volume;

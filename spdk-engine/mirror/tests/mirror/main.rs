@@ -1,0 +1,22 @@
+//! Tests of the mirror state machine, its opener and its on-disk metadata, grouped by consistency rule.
+#![allow(clippy::unwrap_used)]
+
+mod any_input;
+mod common;
+mod meta;
+mod opener;
+mod opener_bits;
+mod rules_bits;
+mod rules_delta;
+mod rules_expand;
+mod rules_hashes;
+mod rules_io;
+mod rules_lease;
+mod rules_membership;
+mod rules_meta;
+mod rules_power;
+mod rules_recover;
+mod rules_revert;
+mod rules_snapshot;
+mod rules_straggler;
+mod rules_sums;

@@ -1,0 +1,146 @@
+//! Rule 12: a member whose disk does not answer leaves relative to its peers.
+
+use crate::common::{Bench, MS, params, set};
+use mirror_core::{Event, HostId, LegId, Op};
+
+/// Time passes as on an engine that runs: in steps far below the look's.
+fn pass(b: &mut Bench, ms: u64) {
+    for _ in 0..ms / 100 {
+        b.advance(100 * MS);
+    }
+}
+
+fn hung(b: &Bench) -> usize {
+    b.events.iter().filter(|e| matches!(e, Event::LegHung { .. })).count()
+}
+
+/// A write that this leg alone does not answer.
+fn owed_by(b: &mut Bench, leg: u32) -> HostId {
+    let write = b.write(0, 1);
+    for other in b.legs_of(write).into_iter().filter(|other| *other != leg) {
+        b.reply(write, other, Ok(()));
+    }
+    write
+}
+
+#[test]
+fn rule_12_a_member_that_alone_does_not_answer_is_ended_and_leaves() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let write = owed_by(&mut b, 1);
+    pass(&mut b, 1900);
+    assert!(b.resets.is_empty() && b.swaps.is_empty(), "disks have their time");
+    // Its peers were last heard when they answered the write.
+    pass(&mut b, 800);
+    assert_eq!((b.resets.clone(), hung(&b)), (vec![LegId(1)], 1));
+    assert_eq!(b.asked().next.in_sync, set(&["a", "c"]));
+    assert!(b.done.is_empty(), "rule 6: not before the record says so");
+    b.commit();
+    assert_eq!(b.result_of(write), Some(Ok(())));
+    pass(&mut b, 5000);
+    assert_eq!(hung(&b), 1);
+}
+
+#[test]
+fn rule_12_it_leaves_also_when_only_two_are_left() {
+    let mut b = Bench::of(&["a", "b"]);
+    let write = owed_by(&mut b, 0);
+    pass(&mut b, 3000);
+    assert_eq!(b.asked().next.in_sync, set(&["b"]));
+    b.commit();
+    assert_eq!(b.result_of(write), Some(Ok(())));
+    // The last one never leaves, however long it takes.
+    b.write(5, 1);
+    pass(&mut b, 60_000);
+    assert!(b.swaps.is_empty() && hung(&b) == 1);
+}
+
+#[test]
+fn rule_12_nobody_leaves_for_being_as_slow_as_most() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let write = b.write(0, 1);
+    b.reply(write, 2, Ok(()));
+    pass(&mut b, 11_000);
+    assert!(b.resets.is_empty() && b.swaps.is_empty());
+    // One of the two answers: the other one is alone with it now.
+    b.reply(write, 1, Ok(()));
+    pass(&mut b, 3000);
+    assert_eq!(b.resets, [LegId(0)]);
+    assert_eq!(b.asked().next.in_sync, set(&["b", "c"]));
+}
+
+#[test]
+fn rule_12_most_are_waited_for_longer_and_all_for_ever() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let write = b.write(0, 1);
+    b.reply(write, 2, Ok(()));
+    pass(&mut b, 13_000);
+    assert_eq!(b.resets, [LegId(0), LegId(1)]);
+    assert_eq!(b.asked().next.in_sync, set(&["c"]));
+    let mut b = Bench::of(&["a", "b", "c"]);
+    b.write(0, 1);
+    pass(&mut b, 60_000);
+    assert!(b.resets.is_empty() && b.swaps.is_empty());
+}
+
+#[test]
+fn rule_12_peers_that_were_asked_nothing_are_asked_first() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    b.hold_probes = true;
+    let read = b.host(Op::Read, 0, 1);
+    let from = b.legs_of(read)[0];
+    pass(&mut b, 10_000);
+    assert!(b.resets.is_empty(), "nobody knows whether the others are better");
+    assert!(!b.probes.is_empty());
+    b.hold_probes = false;
+    pass(&mut b, 3000);
+    assert_eq!(b.resets, [LegId(from)]);
+    b.commit();
+    let again = b.legs_of(read);
+    assert!(!again.is_empty() && !again.contains(&from), "the read goes to another member");
+    b.reply_all(read);
+    assert_eq!(b.result_of(read), Some(Ok(())));
+}
+
+#[test]
+fn rule_12_strict_mode_waits_for_a_slow_member() {
+    let mut b = Bench::new(params(&["a", "b"], &[], 2));
+    let write = owed_by(&mut b, 1);
+    pass(&mut b, 60_000);
+    assert!(b.resets.is_empty() && b.swaps.is_empty());
+    b.reply(write, 1, Ok(()));
+    assert_eq!(b.result_of(write), Some(Ok(())));
+}
+
+#[test]
+fn rule_12_an_engine_that_was_away_itself_blames_nobody() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let write = owed_by(&mut b, 1);
+    b.advance(60_000 * MS);
+    pass(&mut b, 1500);
+    assert!(b.resets.is_empty() && b.swaps.is_empty());
+    b.reply(write, 1, Ok(()));
+    assert_eq!(b.result_of(write), Some(Ok(())));
+}
+
+#[test]
+fn rule_12_a_flush_has_longer() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let flush = b.host(Op::Flush, 0, 0);
+    b.reply(flush, 0, Ok(()));
+    b.reply(flush, 2, Ok(()));
+    pass(&mut b, 9000);
+    assert!(b.resets.is_empty());
+    pass(&mut b, 2000);
+    assert_eq!(b.resets, [LegId(1)]);
+}
+
+#[test]
+fn an_idle_volume_looks_for_nobody() {
+    let mut b = Bench::of(&["a", "b", "c"]);
+    let write = b.write(0, 1);
+    b.reply_all(write);
+    pass(&mut b, 1000);
+    b.wake = None;
+    pass(&mut b, 10_000);
+    assert_eq!(b.wake, None);
+}

@@ -1,0 +1,6 @@
+//! Exhaustive checks of the replication protocol and of its implementation.
+#![allow(clippy::unwrap_used)]
+
+mod holds;
+mod planted;
+mod product;

@@ -1,0 +1,5 @@
+//! The cost of one I/O in allocations, instructions and system calls.
+#![allow(clippy::unwrap_used)]
+
+mod allocations;
+mod instructions;

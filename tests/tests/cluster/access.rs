@@ -1,0 +1,209 @@
+//! Volumes of a local cluster and the terms on which they are served: keys from Secrets, limits, frontends, encrypted legs.
+
+use std::path::Path;
+use std::process::Command;
+
+use e2e::cluster::{HOST, LocalCluster};
+use e2e::engine::Engine;
+use e2e::objects::wait;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+const NQN: &str = "nqn.2026-11.io.addax:volume:v";
+
+fn kill_engine(cluster: &LocalCluster, node: &str) {
+    let epoch = cluster.epoch("v").unwrap();
+    LocalCluster::signal(&[cluster.engine(node).unwrap()], Signal::SIGKILL).unwrap();
+    cluster.wait("v", "open again", |found| found["status"]["config"]["epoch"].as_u64() > Some(epoch)).unwrap();
+}
+
+/// An engine as the host, with the files that `addax host-secret export` writes.
+struct Host {
+    engine: Engine,
+    endpoint: Value,
+}
+
+impl Host {
+    /// Takes the present keys of the Secret `s` into its keyring, as `<generation>.<entry>`; their texts.
+    fn fetch(&self, cluster: &LocalCluster, generation: &str) -> Vec<String> {
+        let folder = self.engine.folder().join(generation);
+        std::fs::create_dir(&folder).unwrap();
+        let files = cluster.json(&["host-secret", "export", "s", "--to", folder.to_str().unwrap()]).unwrap();
+        let add = |path: &Value| {
+            let file = Path::new(path.as_str().unwrap());
+            let name = format!("{generation}.{}", file.extension().unwrap().display());
+            self.engine.rpc("keyring_file_add_key", json!({"name": name, "path": path})).unwrap();
+            std::fs::read_to_string(file).unwrap()
+        };
+        files.as_array().unwrap().iter().map(add).collect()
+    }
+
+    /// Whether a controller of that name gets in, with the keys for DH-HMAC-CHAP and for TLS of these generations.
+    fn connects(&self, name: &str, dhchap: Option<&str>, tls: Option<&str>) -> bool {
+        let mut params = json!({"name": name, "trtype": "tcp", "adrfam": "ipv4", "traddr": self.endpoint["traddr"],
+            "trsvcid": self.endpoint["trsvcid"].to_string(), "subnqn": NQN, "hostnqn": HOST});
+        let keys =
+            [("dhchap_key", dhchap, "dhchapKey"), ("dhchap_ctrlr_key", dhchap, "dhchapCtrlrKey"), ("psk", tls, "psk")];
+        for (parameter, generation, entry) in keys {
+            generation.inspect(|generation| params[parameter] = json!(format!("{generation}.{entry}")));
+        }
+        self.engine.rpc("bdev_nvme_attach_controller", params).is_ok()
+    }
+
+    fn leave(&self, name: &str) {
+        self.engine.rpc("bdev_nvme_detach_controller", json!({"name": name})).unwrap();
+    }
+}
+
+#[test]
+fn a_host_needs_the_keys_of_its_secret_through_rotation_and_crashes() {
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create("v", 16).unwrap();
+    let attach = ["volume", "attach", "v", "--node", "node-1", "--host-nqn", HOST];
+    let with_secret = [&attach[..], &["--host-secret", "s"]].concat();
+    assert!(cluster.cli(&with_secret).unwrap_err().to_string().contains("addax host-secret create s"));
+    cluster.cli(&["host-secret", "create", "s", "--tls"]).unwrap();
+    let host = Host {
+        endpoint: cluster.json(&with_secret).unwrap()[0].take(),
+        engine: Engine::start(&["-m", "0x1"]).unwrap(),
+    };
+    host.engine.rpc("bdev_nvme_set_options", json!({"dhchap_dhgroups": ["ffdhe2048"]})).unwrap();
+    let (old, new) = (Some("old"), Some("new"));
+    let mut keys = host.fetch(&cluster, "old");
+    assert!(!host.connects("a", None, None) && !host.connects("a", old, None) && !host.connects("a", None, old));
+    assert!(host.connects("stays", old, old));
+    assert!(cluster.cli(&["host-secret", "rm", "s"]).unwrap_err().to_string().contains("used by the volumes v"));
+
+    let controllers = || cluster.rpc("node-1", "nvmf_subsystem_get_controllers", json!({"nqn": NQN})).unwrap();
+    let stays = wait(controllers, |all| all.as_array().unwrap().len() == 1)[0].take();
+    cluster.cli(&["host-secret", "rotate", "s"]).unwrap();
+    keys.extend(host.fetch(&cluster, "new"));
+    wait(|| host.connects("b", new, new), |is_in| *is_in);
+    assert!(!host.connects("c", old, new) && !host.connects("c", new, old));
+    assert_eq!(controllers()[0]["cntlid"], stays["cntlid"], "the host was dropped");
+    ["stays", "b"].into_iter().for_each(|name| host.leave(name));
+
+    // The agent has the keys by itself.
+    let processes = cluster.node_processes("node-1");
+    let is_manager = |pid: &&nix::unistd::Pid| {
+        std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap().contains("\0manager\0")
+    };
+    let manager = [*processes.iter().find(is_manager).unwrap()];
+    LocalCluster::signal(&manager, Signal::SIGSTOP).unwrap();
+    kill_engine(&cluster, "node-1");
+    wait(|| host.connects("d", new, new), |is_in| *is_in);
+    assert!(!host.connects("e", None, None));
+    LocalCluster::signal(&manager, Signal::SIGCONT).unwrap();
+    host.leave("d");
+
+    let bundle = host.engine.folder().join("bundle.tar.gz");
+    cluster.cli(&["support-bundle", "--file", bundle.to_str().unwrap()]).unwrap();
+    let bundle = Command::new("gzip").arg("-dc").arg(bundle).output().unwrap().stdout;
+    let config = cluster.rpc("node-1", "framework_get_config", json!({"name": "nvmf"})).unwrap();
+    let told = format!("{}{config}{}", String::from_utf8_lossy(&bundle), cluster.cli(&with_secret).unwrap());
+    assert!(told.contains(NQN) && keys.len() == 6 && !told.contains("DHHC-1") && !told.contains("NVMeTLSkey-1"));
+    let lent = || {
+        std::fs::read_dir(cluster.dir().join("run"))
+            .unwrap()
+            .flatten()
+            .filter(|file| file.file_name().to_string_lossy().contains("key"))
+            .count()
+    };
+    wait(lent, |count| *count == 0);
+
+    cluster.cli(&attach).unwrap();
+    wait(|| host.connects("f", None, None), |is_in| *is_in);
+}
+
+#[test]
+fn replicas_let_nobody_in_by_a_name_alone_and_their_traffic_can_be_encrypted() {
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.cli(&["setting", "set", "replica-traffic-encryption", "true"]).unwrap();
+    cluster.create("v", 16).unwrap();
+    let target = cluster.attach("v", "node-1", 60).unwrap();
+    let load = target.keep_busy(&cluster.dir().join("writes.log")).unwrap();
+    let thief = Engine::start(&["-m", "0x1"]).unwrap();
+    for (node, is_encrypted) in [("node-1", false), ("node-2", true)] {
+        let all = cluster.rpc(node, "nvmf_get_subsystems", Value::Null).unwrap();
+        let replica = all.as_array().unwrap().iter().find(|found| found["model_number"] == "Addax Replica").unwrap();
+        let config = cluster.rpc(node, "framework_get_config", json!({"name": "nvmf"})).unwrap();
+        let lets_in =
+            |call: &&Value| call["method"] == "nvmf_subsystem_add_host" && call["params"]["nqn"] == replica["nqn"];
+        let (engine, at) =
+            (&config.as_array().unwrap().iter().find(lets_in).unwrap()["params"], &replica["listen_addresses"][0]);
+        assert_eq!(
+            (engine["dhchap_ctrlr_key"].is_string(), engine["psk"].is_string()),
+            (true, is_encrypted),
+            "{replica}"
+        );
+        let params = json!({"name": "t", "trtype": "tcp", "adrfam": "ipv4", "traddr": at["traddr"], "trsvcid": at["trsvcid"],
+            "subnqn": replica["nqn"], "hostnqn": engine["host"]});
+        assert!(thief.rpc("bdev_nvme_attach_controller", params).is_err());
+    }
+    // The same keys hold for a replica that comes back, and for the next engine.
+    LocalCluster::signal(&[cluster.engine("node-2").unwrap()], Signal::SIGKILL).unwrap();
+    kill_engine(&cluster, "node-1");
+    cluster.wait_healthy("v", 3).unwrap();
+    load.end().unwrap();
+    // Copies of snapshots go the same way.
+    cluster.cli(&["volume", "clone", "v", "w", "--full", "--timeout", "180"]).unwrap();
+    cluster.cli(&["volume", "detach", "v"]).unwrap();
+    let copies = cluster.images("v", &[]).unwrap();
+    assert!(copies.len() == 3 && copies.iter().all(|copy| copy.1 == copies[0].1));
+}
+
+#[test]
+fn limits_follow_the_volume_and_frontends_of_the_node_follow_its_attachment() {
+    let cluster = LocalCluster::up(2).unwrap();
+    let create = ["volume", "create", "v", "--size", "16MiB", "--replicas", "2"];
+    cluster
+        .cli(&[&create[..], &["--frontend", "nbd", "--iops", "7000", "--write-mib-per-second", "50"]].concat())
+        .unwrap();
+    let attach = ["volume", "attach", "v", "--node", "node-1"];
+    assert!(cluster.attach("v", "node-1", 60).unwrap_err().to_string().contains("for its node alone"));
+    let path = || cluster.json(&attach).unwrap()[0]["path"].as_str().unwrap().to_owned();
+    let uri = path();
+    let io = |command: &str| {
+        Command::new("qemu-io").args(["-f", "raw", "-c", command, &uri]).output().unwrap().status.success()
+    };
+    assert!(io("write -P 7 0 1M"));
+    let limits_are = |iops: u32, writes: u32| {
+        let limits = || {
+            cluster
+                .rpc("node-1", "bdev_get_bdevs", json!({"name": "v.v"}))
+                .map(|mut all| all[0]["assigned_rate_limits"].take())
+                .ok()
+        };
+        wait(limits, |found| {
+            found.as_ref().is_some_and(|found| found["rw_ios_per_sec"] == iops && found["w_mbytes_per_sec"] == writes)
+        });
+    };
+    limits_are(7000, 50);
+    cluster.cli(&["volume", "set", "v", "--iops", "0"]).unwrap();
+    limits_are(0, 50);
+    kill_engine(&cluster, "node-1");
+    wait(|| io("read -P 7 0 1M"), |is_read| *is_read);
+    limits_are(0, 50);
+    cluster.cli(&["volume", "detach", "v"]).unwrap();
+    assert!(!io("read 0 4k"));
+
+    cluster.cli(&["volume", "set", "v", "--frontend", "vhost"]).unwrap();
+    let socket = path();
+    let listens = || std::os::unix::net::UnixStream::connect(&socket).is_ok();
+    assert!(listens());
+    kill_engine(&cluster, "node-1");
+    wait(listens, |does| *does);
+    cluster.cli(&["volume", "detach", "v"]).unwrap();
+    assert!(!Path::new(&socket).exists());
+
+    cluster.cli(&["volume", "set", "v", "--frontend", "ublk"]).unwrap();
+    if Path::new("/dev/ublk-control").exists() {
+        assert!(Path::new(&path()).exists());
+    } else {
+        cluster.cli(&[&attach[..], &["--timeout", "0"]].concat()).unwrap_err();
+        cluster
+            .wait("v", "refused for its reason", |found| found["status"]["conditions"].to_string().contains("ublk_drv"))
+            .unwrap();
+    }
+    cluster.cli(&["volume", "detach", "v"]).unwrap();
+}

@@ -1,0 +1,192 @@
+//! Snapshots that a copy missed, by the command line on a cluster of real processes: it gets them from the others while hosts
+//! write, whoever dies meanwhile, and from then on has them like any (rule 19). Full clones are made in the same way.
+//!
+//! The load generator keeps a log of what a volume holds; a copy of it from the moment of a snapshot is what that must hold.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use addax_api::{NAMESPACE, Replica};
+use e2e::cluster::{LocalCluster, Random, Target};
+use e2e::disk_image;
+use kube::api::DeleteParams;
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::{Api, Client, Config};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+const VOLUME: &str = "data";
+const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M"];
+const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn write(target: &Target, log: &Path, time: &str) {
+    let done = target.verify(log, &[&WRITE[..], &["--time", time]].concat()).unwrap().finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+}
+
+fn copy_of(log: &Path, name: &str) -> PathBuf {
+    let copy = log.with_file_name(name);
+    fs::copy(log, &copy).unwrap();
+    copy
+}
+
+fn snapshots(cluster: &LocalCluster) -> Vec<Value> {
+    cluster.json(&["snapshot", "list", VOLUME]).unwrap().as_array().unwrap().clone()
+}
+
+fn take(cluster: &LocalCluster, name: &str) -> usize {
+    let taken = cluster.json(&["snapshot", "create", VOLUME, "--name", name]).unwrap();
+    taken[0]["status"]["replicas"].as_object().unwrap().len()
+}
+
+/// Waits until every snapshot is on all copies in sync.
+fn wait_complete(cluster: &LocalCluster) {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        let in_sync = cluster.volume(VOLUME).unwrap()["status"]["config"]["inSync"].as_array().unwrap().clone();
+        let found = snapshots(cluster);
+        let has =
+            |snapshot: &Value, name: &Value| snapshot["status"]["replicas"][name.as_str().unwrap()]["seen"] == true;
+        if in_sync.len() == 3 && found.iter().all(|one| in_sync.iter().all(|name| has(one, name))) {
+            return;
+        }
+        assert!(Instant::now() < until, "{}\n{found:#?}", cluster.logs());
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+/// What the disks have of each snapshot, by its name.
+fn images(cluster: &LocalCluster, snapshots: &[Value]) -> BTreeMap<String, Vec<Vec<u8>>> {
+    let lvols: Vec<(String, Vec<u8>)> =
+        NODES.iter().flat_map(|node| disk_image::lvols(&cluster.disk_file(node)).unwrap()).collect();
+    let of = |snapshot: &Value| {
+        let suffix = format!("-snap-{}", snapshot["status"]["uuid"].as_str().unwrap().replace('-', ""));
+        let found = lvols.iter().filter(|(name, _)| name.ends_with(&suffix)).map(|(_, bytes)| bytes.clone());
+        (snapshot["metadata"]["name"].as_str().unwrap().to_owned(), found.collect())
+    };
+    snapshots.iter().map(of).collect()
+}
+
+/// Removes a copy with its data, as if its disk had been lost.
+fn lose(cluster: &LocalCluster, replica: &str) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let config = Kubeconfig::read_from(cluster.dir().join("kubeconfig")).unwrap();
+        let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await.unwrap();
+        let replicas: Api<Replica> = Api::namespaced(Client::try_from(config).unwrap(), NAMESPACE);
+        replicas.delete(replica, &DeleteParams::default()).await.unwrap();
+    });
+}
+
+#[test]
+fn rule_19_a_copy_gets_the_snapshots_that_it_missed_whoever_dies_meanwhile() {
+    let mut random = Random::seeded();
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create(VOLUME, 64).unwrap();
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    let log = cluster.dir().join("writes.log");
+    write(&target, &log, "1s");
+    assert_eq!(take(&cluster, "base"), 3);
+    write(&target, &log, "1s");
+
+    // One copy is away for two snapshots, and back for the next.
+    cluster.kill_node("node-3").unwrap();
+    write(&target, &log, "1s");
+    assert_eq!(take(&cluster, "missed"), 2);
+    write(&target, &log, "1s");
+    let held = copy_of(&log, "held.log");
+    assert_eq!(take(&cluster, "held"), 2);
+    let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
+    std::thread::sleep(Duration::from_secs(1));
+    cluster.start_node("node-3").unwrap();
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    take(&cluster, "after");
+    wait_complete(&cluster);
+
+    // Another copy is lost, and the new one gets all of them, while whoever gives or takes dies.
+    let found = cluster.volume(VOLUME).unwrap();
+    let lost = found["status"]["config"]["inSync"][1].as_str().unwrap().to_owned();
+    lose(&cluster, &lost);
+    for node in NODES {
+        std::thread::sleep(Duration::from_millis(1000 + random.below(2000)));
+        let victims = match random.below(2) {
+            0 => cluster.engine(node).into_iter().collect(),
+            _ => cluster.processes_of_role(node, "agent"),
+        };
+        LocalCluster::signal(&victims, Signal::SIGKILL).unwrap();
+        cluster.up_again().unwrap();
+    }
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    wait_complete(&cluster);
+
+    // Each can be deleted, as on a copy that missed none: also the one that most things grew out of.
+    cluster.cli(&["snapshot", "delete", "base", "--yes"]).unwrap();
+    load.signal(Signal::SIGTERM).unwrap();
+    let done = load.finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+    target.check(&log, &[]).unwrap();
+
+    // What was copied is as good as what was taken.
+    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    for (name, images) in images(&cluster, &snapshots(&cluster)) {
+        assert_eq!(images.len(), 3, "{name}");
+        assert!(images.windows(2).all(|pair| pair[0] == pair[1]), "the copies of {name} differ");
+    }
+    cluster.cli(&["snapshot", "revert", VOLUME, "held", "--yes"]).unwrap();
+    let target = cluster.attach(VOLUME, "node-2", 60).unwrap();
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    target.check(&held, &[]).unwrap();
+    let restored = cluster.volume(VOLUME).unwrap();
+    assert_eq!(restored["status"]["config"]["inSync"].as_array().unwrap().len(), 3, "{restored:#}");
+}
+
+#[test]
+fn a_full_clone_is_a_volume_of_its_own() {
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create(VOLUME, 64).unwrap();
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    let log = cluster.dir().join("writes.log");
+    write(&target, &log, "1s");
+    assert_eq!(take(&cluster, "first"), 3);
+    write(&target, &log, "1s");
+    let held = copy_of(&log, "held.log");
+    assert_eq!(take(&cluster, "second"), 3);
+    let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
+    let refused = cluster.cli(&["volume", "create", "apart", "--size", "64MiB", "--full"]).unwrap_err().to_string();
+    assert!(refused.contains("--from-snapshot"), "{refused}");
+    let create = ["volume", "create", "apart", "--from-snapshot", "second", "--full", "--size", "80MiB"];
+    let made = cluster.json(&create).unwrap();
+    assert_eq!(made[0]["spec"]["source"]["full"], true, "{made:#}");
+    load.signal(Signal::SIGTERM).unwrap();
+    let done = load.finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+
+    // Nothing of the source is needed any more.
+    for name in ["second", "first"] {
+        cluster.cli(&["snapshot", "delete", name, "--yes"]).unwrap();
+    }
+    cluster.cli(&["volume", "clone", VOLUME, "whole", "--full"]).unwrap();
+    let until = Instant::now() + PATIENCE;
+    while !snapshots(&cluster).is_empty() {
+        assert!(Instant::now() < until, "{:#?}", snapshots(&cluster));
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["volume", "rm", VOLUME, "--yes"]).unwrap();
+    for (volume, log) in [("apart", &held), ("whole", &log)] {
+        // Its blocks say that they are of the volume that they were written to.
+        let target = Target { volume: VOLUME.to_owned(), ..cluster.attach(volume, "node-3", 60).unwrap() };
+        cluster.wait_healthy(volume, 3).unwrap();
+        target.check(log, &[]).unwrap();
+        write(&target, log, "1s");
+        target.check(log, &[]).unwrap();
+        cluster.cli(&["volume", "detach", volume]).unwrap();
+        let images = cluster.images(volume, &[]).unwrap();
+        assert!(images.len() == 3 && images.windows(2).all(|pair| pair[0].1 == pair[1].1), "copies of {volume} differ");
+    }
+}

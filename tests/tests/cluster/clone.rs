@@ -1,0 +1,152 @@
+//! Clones by the command line on a cluster of real processes: a new volume holds exactly what the snapshot held while
+//! its source is written on, neither sees the other's writes, a copy that is lost is made again in full, and either may
+//! go first.
+//!
+//! The load generator keeps a log of what a volume holds; a copy of it from the moment of the snapshot is what the
+//! clone must hold.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use addax_api::{NAMESPACE, Replica};
+use e2e::cluster::{LocalCluster, Target};
+use e2e::disk_image;
+use kube::api::DeleteParams;
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::{Api, Client, Config};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+const VOLUME: &str = "data";
+const CLONE: &str = "copy";
+const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M"];
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Writes for a while; the log goes on from what it knows.
+fn write(target: &Target, log: &Path, time: &str) {
+    let done = target.verify(log, &[&WRITE[..], &["--time", time]].concat()).unwrap().finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+}
+
+/// Attaches a volume that began as another one: its blocks say that they are of that.
+fn attach(cluster: &LocalCluster, clone: &str, node: &str) -> Target {
+    Target { volume: VOLUME.to_owned(), ..cluster.attach(clone, node, 60).unwrap() }
+}
+
+fn copy_of(log: &Path, name: &str) -> PathBuf {
+    let copy = log.with_file_name(name);
+    fs::copy(log, &copy).unwrap();
+    copy
+}
+
+fn in_sync(cluster: &LocalCluster, volume: &str) -> BTreeSet<String> {
+    let found = cluster.volume(volume).unwrap();
+    let names = found["status"]["config"]["inSync"].as_array().unwrap().clone();
+    names.iter().map(|name| name.as_str().unwrap().to_owned()).collect()
+}
+
+/// What all disks have of a snapshot.
+fn snapshot_images(cluster: &LocalCluster, uuid: &str) -> Vec<Vec<u8>> {
+    let suffix = format!("-snap-{}", uuid.replace('-', ""));
+    let disks = ["node-1", "node-2", "node-3"].map(|node| cluster.disk_file(node));
+    let lvols = disks.iter().flat_map(|disk| disk_image::lvols(disk).unwrap());
+    lvols.filter(|(name, _)| name.ends_with(&suffix)).map(|(_, bytes)| bytes).collect()
+}
+
+fn snapshots(cluster: &LocalCluster) -> Vec<Value> {
+    cluster.json(&["snapshot", "list"]).unwrap().as_array().unwrap().clone()
+}
+
+fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
+    let until = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < until, "never {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Removes a copy with its data, as if its disk had been lost.
+fn lose(cluster: &LocalCluster, replica: &str) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let config = Kubeconfig::read_from(cluster.dir().join("kubeconfig")).unwrap();
+        let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await.unwrap();
+        let replicas: Api<Replica> = Api::namespaced(Client::try_from(config).unwrap(), NAMESPACE);
+        replicas.delete(replica, &DeleteParams::default()).await.unwrap();
+    });
+}
+
+#[test]
+fn a_clone_holds_what_the_snapshot_held_whatever_becomes_of_its_source_and_of_its_copies() {
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create(VOLUME, 64).unwrap();
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    let log = cluster.dir().join("writes.log");
+    write(&target, &log, "2s");
+    let held = copy_of(&log, "snapshot.log");
+    let taken = cluster.json(&["snapshot", "create", VOLUME, "--name", "base"]).unwrap();
+    let uuid = taken[0]["status"]["uuid"].as_str().unwrap().to_owned();
+    let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
+
+    for (args, why) in [
+        (&["--from-snapshot", "other"][..], "no such snapshot"),
+        (&["--from-snapshot", "base", "--size", "1MiB"], "at least the 64 MiB of snapshot base are required"),
+        (&[], "--size"),
+    ] {
+        let refused = cluster.cli(&[&["volume", "create", CLONE], args].concat()).unwrap_err().to_string();
+        assert!(refused.contains(why), "{args:?}: {refused}");
+    }
+    let made = cluster.json(&["volume", "create", CLONE, "--from-snapshot", "base"]).unwrap();
+    assert_eq!(made[0]["spec"]["size"], 64 << 20, "{made:#}");
+    let first = in_sync(&cluster, CLONE);
+    assert_eq!(first.len(), 3, "every disk that has the snapshot gives a copy");
+
+    let copy = attach(&cluster, CLONE, "node-2");
+    copy.check(&held, &[]).unwrap();
+    let begun = cluster.images(CLONE, &[]).unwrap();
+    let of_snapshot = snapshot_images(&cluster, &uuid);
+    assert_eq!((begun.len(), of_snapshot.len()), (3, 3));
+    assert!(begun.iter().all(|(_, bytes)| *bytes == of_snapshot[0]), "the clone differs from the snapshot");
+    assert!(load.is_running(), "{:#?}", load.finish());
+
+    // Both are written at the same time.
+    let own = copy_of(&held, "copy.log");
+    write(&copy, &own, "3s");
+    let lost = first.first().unwrap();
+    lose(&cluster, lost);
+    write(&copy, &own, "2s");
+    wait_for("whole again", || {
+        let now = in_sync(&cluster, CLONE);
+        now.len() == 3 && !now.contains(lost)
+    });
+    copy.check(&own, &[]).unwrap();
+    load.signal(Signal::SIGTERM).unwrap();
+    let done = load.finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+    target.check(&log, &[]).unwrap();
+
+    // The snapshot stays until nothing rests on it.
+    assert!(cluster.cli(&["snapshot", "tree", VOLUME]).unwrap().contains("(volume copy)"));
+    let blocked = cluster.cli(&["snapshot", "delete", "base", "--yes", "--timeout", "3"]).unwrap_err().to_string();
+    assert!(blocked.contains("copies of the volumes copy rest on it"), "{blocked}");
+    cluster.cli(&["volume", "detach", CLONE]).unwrap();
+    let images = cluster.images(CLONE, &[]).unwrap();
+    assert!(images.len() == 3 && images.windows(2).all(|pair| pair[0].1 == pair[1].1), "copies of the clone differ");
+    cluster.cli(&["volume", "rm", CLONE, "--yes"]).unwrap();
+    wait_for("without the snapshot", || snapshots(&cluster).is_empty());
+
+    // A clone in one step, and then without its source.
+    cluster.cli(&["volume", "clone", VOLUME, "second"]).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    cluster.cli(&["volume", "rm", VOLUME, "--yes"]).unwrap();
+    assert!(snapshots(&cluster).is_empty());
+    let second = attach(&cluster, "second", "node-3");
+    second.check(&log, &[]).unwrap();
+    write(&second, &log, "1s");
+    second.check(&log, &[]).unwrap();
+    cluster.cli(&["volume", "detach", "second"]).unwrap();
+    assert!(cluster.equal_images(3).unwrap(), "the copies of the second clone differ");
+}

@@ -1,0 +1,128 @@
+//! A volume grows by the command line on a cluster of real processes, under a load that judges every read: hosts see one size or
+//! the other, and all copies end in the same one, whoever dies meanwhile (rule 20).
+
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use addax_api::{NAMESPACE, Volume};
+use e2e::cluster::{LocalCluster, Random, Target};
+use kube::api::{Patch, PatchParams};
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::{Api, Client, Config};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+const VOLUME: &str = "data";
+/// The background load; it ends by a signal.
+const LOAD: [&str; 12] =
+    ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M", "--time", "1h"];
+
+fn mib(found: &Value) -> u64 {
+    found["status"]["config"]["size"].as_u64().unwrap() >> 20
+}
+
+fn expand(cluster: &LocalCluster, size: u64) -> Value {
+    let found = cluster.json(&["volume", "expand", VOLUME, &format!("{size}MiB")]).unwrap();
+    assert_eq!(mib(&found[0]), size, "{found:#}");
+    found
+}
+
+fn is_held(found: &Value, reason: &str) -> bool {
+    let conditions = found["status"]["conditions"].as_array().unwrap();
+    conditions.iter().any(|condition| condition["type"] == "Expanded" && condition["reason"] == reason)
+}
+
+/// Past the command line, which would refuse it.
+fn want(cluster: &LocalCluster, size: u64) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let config = Kubeconfig::read_from(cluster.dir().join("kubeconfig")).unwrap();
+        let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await.unwrap();
+        let volumes: Api<Volume> = Api::namespaced(Client::try_from(config).unwrap(), NAMESPACE);
+        let patch = Patch::Merge(serde_json::json!({"spec": {"size": size << 20}}));
+        volumes.patch(VOLUME, &PatchParams::default(), &patch).await.unwrap();
+    });
+}
+
+/// Writes and reads the last MiB of a volume of that size; a host that is shown less cannot. While nobody serves it, it is tried
+/// again.
+fn use_the_end(cluster: &LocalCluster, target: &Target, size: u64) {
+    let log = cluster.dir().join(format!("end-{size}.log"));
+    let offset = format!("{}M", size - 1);
+    let args = ["--offset", &offset, "--range", "1M", "--size", "4M", "--unwritten", "zero", "--bs", "16k"];
+    let until = Instant::now() + Duration::from_secs(90);
+    loop {
+        let done = target.verify(&log, &args).unwrap().finish().unwrap();
+        match done.code {
+            Some(0) => return,
+            Some(3) if Instant::now() < until => std::thread::sleep(Duration::from_millis(100)),
+            _ => panic!("{size} MiB: {done:#?}"),
+        }
+    }
+}
+
+#[test]
+fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
+    let mut random = Random::seeded();
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create(VOLUME, 32).unwrap();
+    // Of a detached volume the copies get the room, and it grows when it is attached next.
+    let found = cluster.json(&["volume", "expand", VOLUME, "48MiB"]).unwrap();
+    assert!(mib(&found[0]) == 32 && is_held(&found[0], "Detached"), "{found:#}");
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    cluster.wait(VOLUME, "as large as it was wanted", |found| mib(found) == 48).unwrap();
+    let log = cluster.dir().join("writes.log");
+    let mut load = target.verify(&log, &LOAD).unwrap();
+
+    // What cannot be is refused, and changes nothing.
+    for (volume, size, said) in [
+        ("none", "64MiB", "does not exist"),
+        (VOLUME, "48MiB", "has that already"),
+        (VOLUME, "47MiB", "cannot shrink"),
+        (VOLUME, "60TiB", "has no room for"),
+        (VOLUME, "1", "a multiple of 1 MiB"),
+    ] {
+        let refused = cluster.cli(&["volume", "expand", volume, size]).unwrap_err().to_string();
+        assert!(refused.contains(said), "{refused}");
+    }
+    assert_eq!(cluster.volume(VOLUME).unwrap()["spec"]["size"], 48 << 20);
+    want(&cluster, 60 << 20); // 60 TiB
+    let held = cluster.wait(VOLUME, "refused for lack of room", |found| is_held(found, "NoRoom")).unwrap();
+    assert_eq!(mib(&held), 48);
+    use_the_end(&cluster, &target, 48);
+    assert!(load.is_running());
+
+    // Taken back, and larger; hosts that are connected go on.
+    expand(&cluster, 64);
+    use_the_end(&cluster, &target, 64);
+
+    // Whoever dies at some moment, it has one size everywhere in the end.
+    let mut size = 64;
+    for (node, role) in [("node-1", "engine"), ("node-1", "agent"), ("node-2", "agent"), ("node-3", "engine")] {
+        cluster.wait_healthy(VOLUME, 3).unwrap();
+        size += 16;
+        let args = ["volume", "expand", VOLUME, &format!("{size}MiB")];
+        let mut command = cluster.command(&args).unwrap();
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        std::thread::sleep(Duration::from_millis(random.below(500)));
+        let victims = match role {
+            "engine" => vec![cluster.engine(node).unwrap()],
+            _ => cluster.processes_of_role(node, role),
+        };
+        LocalCluster::signal(&victims, Signal::SIGKILL).unwrap();
+        cluster.up_again().unwrap();
+        let done = child.wait_with_output().unwrap();
+        assert!(done.status.success(), "{role} of {node}: {done:?}");
+        cluster.wait(VOLUME, "larger", |found| mib(found) == size && found["spec"]["size"] == size << 20).unwrap();
+        use_the_end(&cluster, &target, size);
+    }
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    load.signal(Signal::SIGTERM).unwrap();
+    let done = load.finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+    target.check(&log, &[]).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    assert!(cluster.equal_images(3).unwrap(), "the copies of the volume differ");
+    let images = cluster.images(VOLUME, &[]).unwrap();
+    assert!(images.iter().all(|(_, bytes)| bytes.len() as u64 >> 20 == size), "a copy has another size");
+}

@@ -1,0 +1,185 @@
+//! Bit rot on the disks of a real cluster: what changes in the file under one copy is never read, is found by a read
+//! and by `addax volume verify`, repaired from another copy, and told with its place. What changes under all copies is
+//! a media error until it is written again.
+
+use std::fs::OpenOptions;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use e2e::cluster::LocalCluster;
+use e2e::disk_image;
+use e2e::nvme_tcp::{HOST_NQN, Namespace, Refused};
+use serde_json::Value;
+
+const VOLUME: &str = "data";
+const BLOCK: u64 = 4096;
+/// Blocks that are written: two regions.
+const BLOCKS: u64 = 512;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A copy: its name, and the node whose disk has it.
+struct Copy {
+    name: String,
+    node: String,
+}
+
+struct Bench {
+    cluster: LocalCluster,
+    copies: Vec<Copy>,
+    port: u16,
+    nqn: String,
+}
+
+/// What a block holds: nothing that another one does.
+fn block(number: u64) -> Vec<u8> {
+    (0..BLOCK / 8).flat_map(|word| (number << 20 | word).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()).collect()
+}
+
+impl Bench {
+    fn new(choice: &str) -> Self {
+        let cluster = LocalCluster::up(3).unwrap();
+        cluster.cli(&["volume", "create", VOLUME, "--size", "16MiB", choice]).unwrap();
+        let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN];
+        let endpoint = cluster.json(&args).unwrap()[0].clone();
+        let found = cluster.wait_healthy(VOLUME, 3).unwrap();
+        let names = found["status"]["config"]["inSync"].as_array().unwrap().clone();
+        let on = |name: &str| {
+            let has = |node: &String| disk_image::lvols(&cluster.disk_file(node)).unwrap().contains_key(name);
+            (1..=3).map(|number| format!("node-{number}")).find(has).unwrap()
+        };
+        let copies = names.iter().map(|name| name.as_str().unwrap().to_owned());
+        let copies = copies.map(|name| Copy { node: on(&name), name }).collect();
+        let port = u16::try_from(endpoint["trsvcid"].as_u64().unwrap()).unwrap();
+        let nqn = endpoint["nqn"].as_str().unwrap().to_owned();
+        Self { cluster, copies, port, nqn }
+    }
+
+    fn connect(&self) -> Namespace {
+        let until = Instant::now() + PATIENCE;
+        loop {
+            match Namespace::connect(self.port, &self.nqn, 1) {
+                Ok(host) => return host,
+                Err(error) => assert!(Instant::now() < until, "{error:#}"),
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// One bit of a copy's block changes on its disk.
+    fn rot(&self, copy: &Copy, number: u64) {
+        let path = self.cluster.disk_file(&copy.node);
+        let at = disk_image::place(&path, &copy.name, number * BLOCK + 77).unwrap().unwrap();
+        let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
+        let mut byte = [0];
+        file.read_exact_at(&mut byte, at).unwrap();
+        byte[0] ^= 0x10;
+        file.write_all_at(&byte, at).unwrap();
+        file.sync_all().unwrap();
+    }
+
+    fn holds(&self, copy: &Copy, number: u64) -> bool {
+        let lvols = disk_image::lvols(&self.cluster.disk_file(&copy.node)).unwrap();
+        let at = usize::try_from(number * BLOCK).unwrap();
+        lvols[&copy.name][at..at + BLOCK as usize] == block(number)
+    }
+
+    fn wait_held(&self, copy: &Copy, number: u64) {
+        let until = Instant::now() + PATIENCE;
+        while !self.holds(copy, number) {
+            assert!(Instant::now() < until, "block {number} of {} is not repaired", copy.name);
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    fn wait_damage(&self, copy: &Copy, number: u64, outcome: &str) {
+        let is_it = |place: &Value| {
+            place["replica"] == copy.name.as_str()
+                && place["offset"].as_u64() == Some(number * BLOCK)
+                && place["outcome"] == outcome
+        };
+        let told =
+            |found: &Value| found["status"]["integrity"]["damage"].as_array().is_some_and(|all| all.iter().any(is_it));
+        self.cluster.wait(VOLUME, "told of the damage", told).unwrap();
+    }
+}
+
+/// The file system may answer the data plane's direct reads from before only while nothing was synced, so each copy is
+/// asked.
+fn read_each_way(host: &mut Namespace, number: u64) {
+    for _ in 0..6 {
+        assert!(host.read(number, 1).unwrap() == block(number), "block {number}");
+    }
+}
+
+#[test]
+fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_error() {
+    let bench = Bench::new("--checksums");
+    let mut host = bench.connect();
+    let data: Vec<u8> = (0..BLOCKS).flat_map(block).collect();
+    host.write(0, &data).unwrap();
+    host.flush().unwrap();
+
+    // While the region is live: found by reads. Whichever copy is read from, one is beside the engine.
+    let near = bench.copies.iter().find(|copy| copy.node == "node-1").unwrap_or(&bench.copies[0]);
+    bench.rot(near, 5);
+    read_each_way(&mut host, 5);
+    bench.wait_held(near, 5);
+    bench.wait_damage(near, 5, "repaired");
+
+    // Where nobody reads: found by verifying, on any copy.
+    for (copy, number) in bench.copies.iter().zip([100, 200, 300]) {
+        bench.rot(copy, number);
+    }
+    let outcome = bench.cluster.json(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap()[0].clone();
+    assert_eq!((&outcome["phase"], &outcome["repaired"]), (&"verified".into(), &(3 * BLOCK).into()), "{outcome:#}");
+    for (copy, number) in bench.copies.iter().zip([100, 200, 300]) {
+        assert!(bench.holds(copy, number), "block {number} of {}", copy.name);
+        bench.wait_damage(copy, number, "repaired");
+    }
+
+    // The next engine knows what the disks say.
+    drop(host);
+    bench.cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN];
+    bench.cluster.cli(&args).unwrap();
+    let mut host = bench.connect();
+    bench.rot(near, 6);
+    read_each_way(&mut host, 6);
+    bench.wait_held(near, 6);
+
+    // Under all copies: never a lie.
+    bench.copies.iter().for_each(|copy| bench.rot(copy, 400));
+    for _ in 0..3 {
+        let error = host.read(400, 1).unwrap_err();
+        let Refused(status) = error.downcast_ref::<Refused>().copied().unwrap();
+        assert_eq!(status.sct(), 2, "a media error: {error}");
+    }
+    assert!(host.read(401, 1).unwrap() == block(401));
+    bench.wait_damage(&bench.copies[0], 400, "lost");
+    let refused = bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap_err().to_string();
+    assert!(refused.contains("no copy has 4 KiB as they were written"), "{refused}");
+    host.write(400, &block(400)).unwrap();
+    assert!(host.read(400, 1).unwrap() == block(400));
+    bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
+    let intact = |found: &Value| {
+        let conditions = found["status"]["conditions"].as_array().unwrap();
+        conditions.iter().any(|condition| condition["type"] == "Intact" && condition["status"] == "True")
+    };
+    bench.cluster.wait(VOLUME, "intact", intact).unwrap();
+}
+
+#[test]
+fn without_checksums_copies_that_differ_are_told_and_nothing_is_voted() {
+    let bench = Bench::new("--write-through");
+    let mut host = bench.connect();
+    host.write(0, &(0..BLOCKS).flat_map(block).collect::<Vec<u8>>()).unwrap();
+    bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
+    let copy = &bench.copies[1];
+    bench.rot(copy, 100);
+    let refused = bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap_err().to_string();
+    assert!(refused.contains("differ"), "{refused}");
+    bench.wait_damage(copy, 100, "undecided");
+    assert!(!bench.holds(copy, 100) && bench.holds(&bench.copies[0], 100));
+    host.write(100, &block(100)).unwrap();
+    bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
+}

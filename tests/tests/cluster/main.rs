@@ -1,0 +1,20 @@
+//! End-to-end tests of features and commands on a local cluster.
+#![allow(clippy::unwrap_used)]
+
+mod access;
+mod bad_input;
+mod chains;
+mod cli;
+mod clone;
+mod demo;
+mod disks;
+mod expand;
+mod idle;
+mod integrity;
+mod kubectl_local;
+mod long_chain;
+mod operations;
+mod placement;
+mod recurring_jobs;
+mod snapshots;
+mod upgrade;

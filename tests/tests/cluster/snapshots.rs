@@ -1,0 +1,130 @@
+//! Snapshots by the command line on a cluster of real processes, under a load that judges every read: copies are equal on all
+//! disks, and no half snapshot is listed, whoever dies meanwhile (rule 19).
+
+use std::time::{Duration, Instant};
+
+use addax_api::{NAMESPACE, Volume};
+use e2e::cluster::{LocalCluster, Random};
+use e2e::disk_image;
+use kube::api::{Patch, PatchParams};
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::{Api, Client, Config};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+const VOLUME: &str = "data";
+/// The background load; it ends by a signal.
+const LOAD: [&str; 12] =
+    ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M", "--time", "1h"];
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn list(cluster: &LocalCluster) -> Vec<Value> {
+    cluster.json(&["snapshot", "list", VOLUME]).unwrap().as_array().unwrap().clone()
+}
+
+fn named(cluster: &LocalCluster, name: &str) -> Value {
+    let found = list(cluster).into_iter().find(|snapshot| snapshot["metadata"]["name"] == name);
+    found.unwrap_or_else(|| panic!("{name} is not listed"))
+}
+
+/// Waits until the snapshot was taken.
+fn wait_ready(cluster: &LocalCluster, name: &str) -> Value {
+    let until = Instant::now() + PATIENCE;
+    loop {
+        let found = named(cluster, name);
+        if found["status"]["ready"] == true {
+            return found;
+        }
+        assert!(Instant::now() < until, "{name} is never taken: {found:#}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// What each disk that has a snapshot has of it.
+fn images(cluster: &LocalCluster, uuid: &str) -> Vec<Vec<u8>> {
+    let suffix = format!("-snap-{}", uuid.replace('-', ""));
+    let disks = ["node-1", "node-2", "node-3"].map(|node| cluster.disk_file(node));
+    let lvols = disks.iter().flat_map(|disk| disk_image::lvols(disk).unwrap());
+    lvols.filter(|(name, _)| name.ends_with(&suffix)).map(|(_, bytes)| bytes).collect()
+}
+
+/// Changes one number of the volume's spec.
+fn limit(cluster: &LocalCluster, field: &str, value: usize) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let config = Kubeconfig::read_from(cluster.dir().join("kubeconfig")).unwrap();
+        let config = Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await.unwrap();
+        let volumes: Api<Volume> = Api::namespaced(Client::try_from(config).unwrap(), NAMESPACE);
+        let patch = Patch::Merge(serde_json::json!({"spec": {field: value}}));
+        volumes.patch(VOLUME, &PatchParams::default(), &patch).await.unwrap();
+    });
+}
+
+#[test]
+fn rule_19_snapshots_are_equal_on_all_copies_and_never_half_whoever_dies_meanwhile() {
+    let mut random = Random::seeded();
+    let cluster = LocalCluster::up(3).unwrap();
+    cluster.create(VOLUME, 64).unwrap();
+    // Of a volume that is not attached there is none, and a wish waits.
+    assert!(cluster.cli(&["snapshot", "create", VOLUME]).unwrap_err().to_string().contains("is not attached"));
+    cluster.cli(&["snapshot", "create", VOLUME, "--name", "first", "--no-wait"]).unwrap();
+    let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    let log = cluster.dir().join("writes.log");
+    let mut load = target.verify(&log, &LOAD).unwrap();
+    wait_ready(&cluster, "first");
+
+    for name in ["second", "third"] {
+        let taken = cluster.json(&["snapshot", "create", VOLUME, "--name", name]).unwrap();
+        assert_eq!(taken[0]["status"]["replicas"].as_object().unwrap().len(), 3, "{taken:#}");
+    }
+    assert_eq!(named(&cluster, "third")["status"]["parent"], "second");
+    let tree = cluster.cli(&["snapshot", "tree", VOLUME]).unwrap();
+    let places: Vec<Option<usize>> = ["first", "second", "third", "as it is now"].map(|name| tree.find(name)).into();
+    assert!(places.iter().all(Option::is_some) && places.is_sorted(), "{tree}");
+
+    cluster.cli(&["snapshot", "delete", "second", "--yes"]).unwrap();
+    assert_eq!(list(&cluster).len(), 2);
+    let until = Instant::now() + PATIENCE;
+    while named(&cluster, "third")["status"]["parent"] != "first" {
+        assert!(Instant::now() < until, "{:#}", named(&cluster, "third"));
+        std::thread::sleep(Duration::from_millis(50));
+    }
+
+    // A copy, then the engine, dies at some moment of a snapshot: it is taken in the end, and is whole.
+    for (name, node) in [("copy-dies", "node-3"), ("engine-dies", "node-1")] {
+        cluster.wait_healthy(VOLUME, 3).unwrap();
+        cluster.cli(&["snapshot", "create", VOLUME, "--name", name, "--no-wait"]).unwrap();
+        std::thread::sleep(Duration::from_millis(random.below(120)));
+        LocalCluster::signal(&[cluster.engine(node).unwrap()], Signal::SIGKILL).unwrap();
+        let taken = wait_ready(&cluster, name);
+        assert!(!taken["status"]["replicas"].as_object().unwrap().is_empty(), "{taken:#}");
+    }
+    // Limits: by count, and by what the snapshots hold while the volume is written.
+    for (field, value, what) in [
+        ("snapshotMaxCount", list(&cluster).len(), "are allowed (spec.snapshotMaxCount)"),
+        ("snapshotMaxSize", 1, "1 are allowed (spec.snapshotMaxSize)"),
+    ] {
+        limit(&cluster, field, value);
+        let more = ["snapshot", "create", VOLUME, "--name", "more", "--timeout", "5"];
+        let refused = cluster.cli(&more).unwrap_err().to_string();
+        assert!(refused.contains(what) && refused.contains("delete one first"), "{refused}");
+        cluster.cli(&["snapshot", "delete", "more", "--yes"]).unwrap();
+        limit(&cluster, field, 0);
+    }
+    cluster.wait_healthy(VOLUME, 3).unwrap();
+    load.signal(Signal::SIGTERM).unwrap();
+    let done = load.finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+    target.check(&log, &[]).unwrap();
+    let snapshots = list(&cluster);
+    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+    assert!(cluster.equal_images(3).unwrap(), "the copies of the volume differ");
+    cluster.cli(&["down"]).unwrap();
+    for snapshot in &snapshots {
+        let holders = snapshot["status"]["replicas"].as_object().unwrap().len();
+        let images = images(&cluster, snapshot["status"]["uuid"].as_str().unwrap());
+        assert!(images.len() >= holders, "{snapshot:#}");
+        assert!(images.windows(2).all(|pair| pair[0] == pair[1]), "its copies differ: {snapshot:#}");
+    }
+}

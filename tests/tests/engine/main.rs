@@ -1,0 +1,11 @@
+//! End-to-end tests of `addax-engine` processes without a control plane.
+#![allow(clippy::unwrap_used)]
+
+mod attacks;
+mod delta;
+mod load;
+mod lvol_rpc;
+mod mirror_rpc;
+mod nbd;
+mod raid_rpc;
+mod rpc_client;

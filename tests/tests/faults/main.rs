@@ -1,0 +1,11 @@
+//! End-to-end tests that crash processes, cut the network and simulate power loss. They need root for network namespaces.
+#![allow(clippy::unwrap_used)]
+
+mod chaos;
+mod crash_table;
+mod delta_blocks;
+mod fencing;
+mod force_open;
+mod manager_faults;
+mod power;
+mod snapshot_deaths;

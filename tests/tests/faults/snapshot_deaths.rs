@@ -1,0 +1,213 @@
+//! Reverts, deletions and clones by the command line on a cluster of real processes, while an engine or an agent dies at any step of
+//! them: a volume holds one state or the other in the end, and all copies are equal (rule 19).
+//!
+//! Each verb runs once undisturbed, which lists its [steps](e2e::steps). Then it runs again for each step and each of three deaths right
+//! before it: of the volume's engine, of a replica's data plane, of the agent that takes the step. `ADDAX_DEATHS_FROM=1` (`make deaths`) runs
+//! all these cases, from that one on; without it [`SHARE`] of each verb run.
+//!
+//! The load generator keeps a log of what a volume holds; copies of it say what may be there.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::{Duration, Instant};
+
+use e2e::cluster::{Load, LocalCluster, Target};
+use e2e::steps::{Step, Steps};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+const VOLUME: &str = "data";
+const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M"];
+const SHARE: usize = 4;
+
+fn write(target: &Target, log: &Path) {
+    let done = target.verify(log, &[&WRITE[..], &["--time", "300ms"]].concat()).unwrap().finish().unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+}
+
+/// A load that runs until it is ended, and writes: one that cannot even connect would give up.
+fn begin(target: &Target, log: &Path) -> Load {
+    let length = || fs::metadata(log).map_or(0, |data| data.len());
+    let before = length();
+    let mut load = target.verify(log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
+    while length() == before {
+        assert!(load.is_running(), "{:#?}", load.finish());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    load
+}
+
+fn copy_of(log: &Path, name: &str) -> PathBuf {
+    let copy = log.with_file_name(name);
+    fs::copy(log, &copy).unwrap();
+    copy
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Victim {
+    Engine,
+    Replica,
+    Agent,
+}
+
+/// A volume that is attached to node-1, with a snapshot `base` that holds what the log `held` says.
+struct Scene {
+    cluster: LocalCluster,
+    steps: Steps,
+    target: Target,
+    log: PathBuf,
+    held: PathBuf,
+}
+
+impl Scene {
+    fn new() -> Self {
+        let (cluster, steps) = LocalCluster::stepped(3).unwrap();
+        cluster.create(VOLUME, 16).unwrap();
+        let log = cluster.dir().join("writes.log");
+        let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
+        cluster.wait_healthy(VOLUME, 3).unwrap();
+        write(&target, &log);
+        let held = copy_of(&log, "held.log");
+        cluster.cli(&["snapshot", "create", VOLUME, "--name", "base"]).unwrap();
+        Self { cluster, steps, target, log, held }
+    }
+
+    /// Runs a verb, during which somebody dies and is started again.
+    fn run(&self, args: &[&str], death: Option<&(Step, Victim)>) -> (Output, Vec<Step>) {
+        self.steps.begin(death.map(|(step, victim)| {
+            let pid = match victim {
+                Victim::Engine => self.cluster.engine("node-1").unwrap(),
+                Victim::Replica => self.cluster.engine("node-2").unwrap(),
+                Victim::Agent => self.cluster.processes_of_role(&step.node, "agent")[0],
+            };
+            (step.clone(), pid)
+        }));
+        let mut command = self.cluster.command(args).unwrap();
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        // What is left of a verb is cleared away after its answer.
+        let (mut taken, mut busy_at) = (Vec::new(), Instant::now());
+        while death.is_none_or(|(step, _)| !taken.contains(step)) && busy_at.elapsed() < Duration::from_secs(2) {
+            let before = std::mem::replace(&mut taken, self.steps.taken());
+            if before != taken || child.try_wait().unwrap().is_none() {
+                busy_at = Instant::now();
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        let taken = self.steps.end();
+        self.cluster.up_again().unwrap();
+        (child.wait_with_output().unwrap(), taken)
+    }
+
+    /// Plays `round`, which gives back the steps that its verb reached, once for each case.
+    fn at_every_step(&self, round: impl Fn(usize, Option<&(Step, Victim)>) -> Vec<Step>) {
+        // The first time has steps of its own. Node-3 does what node-2 does.
+        let first = round(0, None);
+        let mut steps = round(1, None);
+        steps.retain(|step| step.node != "node-3" && first.contains(step));
+        steps.sort();
+        assert!(steps.iter().any(|step| step.name.starts_with("bdev_lvol")), "{steps:?}");
+        let victims = [Victim::Engine, Victim::Replica, Victim::Agent];
+        let mut cases: Vec<_> =
+            victims.iter().flat_map(|victim| steps.iter().map(|step| (step.clone(), *victim))).collect();
+        // Exports and connections are made anew by the next agent, wherever the last one was.
+        cases.retain(|(step, victim)| !matches!(victim, Victim::Agent) || !step.name.contains("nvm"));
+        let from = std::env::var("ADDAX_DEATHS_FROM").map(|number| number.parse::<usize>().unwrap() - 1);
+        let stride = if from.is_ok() { 1 } else { cases.len().div_ceil(SHARE) };
+        let (mut rounds, mut shown, mut missed) = (2.., 0, Vec::new());
+        for (number, case) in cases.iter().enumerate().skip(from.unwrap_or(stride / 2)).step_by(stride) {
+            println!("{} of {}: {case:?}", number + 1, cases.len());
+            let reached = rounds.by_ref().take(3).any(|number| round(number, Some(case)).contains(&case.0));
+            if reached { shown += 1 } else { missed.push(case) }
+        }
+        // A call is made twice now and then, by a manager that had not seen its outcome yet.
+        println!("{shown} deaths at {} steps; steps that did not come again: {missed:?}", steps.len());
+        assert!(shown > missed.len());
+    }
+
+    /// Does something while a host writes and reads, who must meet no error and nothing wrong.
+    fn under_load<T>(&self, work: impl FnOnce() -> T) -> T {
+        let mut load = begin(&self.target, &self.log);
+        let result = work();
+        self.cluster.wait_healthy(VOLUME, 3).unwrap();
+        assert!(load.is_running(), "{:#?}", load.finish());
+        load.signal(Signal::SIGTERM).unwrap();
+        let done = load.finish().unwrap();
+        assert_eq!(done.code, Some(0), "{done:#?}");
+        result
+    }
+
+    /// Detaches the volume, and compares its copies on the disks.
+    fn detach(&self) {
+        // Heads of before may still be there, and a copy that missed a revert is rebuilt into the one that it had.
+        let served = ["node-1", "node-2", "node-3"].map(|node| {
+            let subsystems = self.cluster.rpc(node, "nvmf_get_subsystems", Value::Null).unwrap();
+            let is_copy = |one: &&Value| one["nqn"].to_string().contains(&format!(":replica:{VOLUME}-"));
+            let name = &subsystems.as_array().unwrap().iter().find(is_copy).unwrap()["namespaces"][0]["bdev_name"];
+            self.cluster.rpc(node, "bdev_get_bdevs", json!({ "name": name })).unwrap()[0]["aliases"][0].take()
+        });
+        self.cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+        let mut images = self.cluster.images(VOLUME, &[]).unwrap();
+        images.retain(|(name, _)| served.iter().any(|alias| alias.as_str().unwrap().ends_with(name)));
+        let names: Vec<&String> = images.iter().map(|(name, _)| name).collect();
+        assert_eq!(images.len(), 3, "{names:?}");
+        assert!(images.windows(2).all(|pair| pair[0].1 == pair[1].1), "the copies of the volume differ");
+    }
+}
+
+#[test]
+fn rule_19_a_clone_holds_its_snapshot_whoever_dies_at_any_step() {
+    let scene = Scene::new();
+    let cluster = &scene.cluster;
+    scene.at_every_step(|round, death| {
+        let clone = format!("c{round}");
+        let create = ["volume", "create", &clone, "--from-snapshot", "base", "--timeout", "120"];
+        let (made, taken) = scene.under_load(|| scene.run(&create, death));
+        assert!(made.status.success(), "{made:?}");
+        let copy = Target { volume: VOLUME.to_owned(), ..cluster.attach(&clone, "node-3", 60).unwrap() };
+        copy.check(&scene.held, &[]).unwrap();
+        cluster.cli(&["volume", "detach", &clone]).unwrap();
+        cluster.cli(&["volume", "rm", &clone, "--yes"]).unwrap();
+        taken
+    });
+    scene.target.check(&scene.log, &[]).unwrap();
+    scene.detach();
+}
+
+#[test]
+fn rule_19_a_deletion_loses_nothing_whoever_dies_at_any_step() {
+    let scene = Scene::new();
+    scene.at_every_step(|round, death| {
+        let name = format!("s{round}");
+        let (gone, taken) = scene.under_load(|| {
+            scene.cluster.cli(&["snapshot", "create", VOLUME, "--name", &name]).unwrap();
+            scene.run(&["snapshot", "delete", &name, "--yes", "--timeout", "120"], death)
+        });
+        assert!(gone.status.success(), "{gone:?}");
+        scene.target.check(&scene.log, &[]).unwrap();
+        taken
+    });
+    scene.detach();
+}
+
+/// Hosts cannot stay through a revert: they write up to it.
+#[test]
+fn rule_19_a_revert_is_all_or_nothing_as_its_answer_says_whoever_dies_at_any_step() {
+    let scene = Scene::new();
+    scene.at_every_step(|_, death| {
+        write(&scene.target, &scene.log);
+        scene.detach();
+        let (reverted, taken) = scene.run(&["snapshot", "revert", VOLUME, "base", "--yes"], death);
+        if reverted.status.success() {
+            fs::copy(&scene.held, &scene.log).unwrap();
+        } else {
+            assert!(death.is_some(), "{reverted:?}");
+            println!("not reverted: {}", String::from_utf8_lossy(&reverted.stderr).trim());
+        }
+        scene.cluster.attach(VOLUME, "node-1", 60).unwrap();
+        scene.cluster.wait_healthy(VOLUME, 3).unwrap();
+        scene.target.check(&scene.log, &[]).unwrap();
+        taken
+    });
+    scene.detach();
+}

@@ -1,0 +1,76 @@
+//! Linux reaches a volume by the commands that `addax volume attach` prints, with the keys of a Secret; and the host that it has fenced
+//! stays so when the engine dies, and when it moves.
+
+use std::time::Duration;
+
+use e2e::cluster::LocalCluster;
+use e2e::guest::forward::Forwarder;
+use e2e::guest::{Guest, GuestConfig, HOST_ADDRESS};
+use e2e::nvme_tcp::{HOST_NQN, Namespace, Refused};
+use e2e::objects::{Objects, wait};
+use nix::sys::signal::Signal;
+use nvme_wire::Status;
+use serde_json::json;
+
+const NQN: &str = "nqn.2026-11.io.addax:volume:v";
+const GUEST: &str = "nqn.2026-11.io.addax:host:guest";
+
+/// Whether the other host may write.
+fn other_writes(cluster: &LocalCluster) -> bool {
+    let endpoint = cluster.wait_healthy("v", 3).unwrap()["status"]["endpoint"].take();
+    let way =
+        Forwarder::start(format!("{}:{}", endpoint["traddr"].as_str().unwrap(), endpoint["trsvcid"]).parse().unwrap())
+            .unwrap();
+    let mut namespace = wait(|| Namespace::connect(way.port(), NQN, 1), Result::is_ok).unwrap();
+    let refused = namespace.write(0, &[1; 4096]).err();
+    refused
+        .inspect(|error| {
+            assert!(error.downcast_ref::<Refused>().unwrap().0.is(Status::RESERVATION_CONFLICT), "{error}")
+        })
+        .is_none()
+}
+
+#[test]
+fn the_printed_commands_connect_and_a_reservation_goes_with_the_volume() {
+    let cluster = LocalCluster::up(3).unwrap();
+    let guest = Guest::boot(GuestConfig::default()).unwrap();
+    let run = |script: &str| guest.check(&format!("set -ex\n{script}"), Duration::from_secs(300)).unwrap();
+    cluster.cli(&["volume", "create", "v", "--size", "16MiB", "--reservations"]).unwrap();
+    Objects::of(&cluster.dir().join("kubeconfig")).unwrap().edit("volumes/v", json!({"allowedHosts": [HOST_NQN]}));
+    cluster.cli(&["host-secret", "create", "s"]).unwrap();
+    let printed =
+        cluster.cli(&["volume", "attach", "v", "--node", "node-1", "--host-nqn", GUEST, "--host-secret", "s"]).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    cluster.cli(&["host-secret", "export", "s", "--to", folder.path().to_str().unwrap()]).unwrap();
+    for file in std::fs::read_dir(folder.path()).unwrap().flatten() {
+        run(&format!(
+            "printf %s {} >/etc/nvme/{}",
+            std::fs::read_to_string(file.path()).unwrap(),
+            file.file_name().display()
+        ));
+    }
+    let connect = printed.lines().find(|line| line.contains(GUEST)).unwrap().replace("127.0.0.1", HOST_ADDRESS);
+    let (without_keys, _) = connect.split_once(" --dhchap-secret").unwrap();
+    let device =
+        format!("until dev=/dev/$(nvme-device {NQN} | grep ^device | cut -d' ' -f2); [ -b $dev ]; do sleep 0.1; done");
+    run(&format!(
+        "modprobe nvme-tcp; if {without_keys}; then exit 1; fi\n{connect} --reconnect-delay 1 --keep-alive-tmo 60"
+    ));
+    assert!(other_writes(&cluster));
+    run(&format!("{device}; nvme resv-register $dev --nrkey=7; nvme resv-acquire $dev --crkey=7 --rtype=1"));
+    assert!(!other_writes(&cluster));
+
+    let epoch = cluster.epoch("v").unwrap();
+    LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
+    cluster.wait("v", "open again", |found| found["status"]["config"]["epoch"].as_u64() > Some(epoch)).unwrap();
+    assert!(!other_writes(&cluster));
+    run(&format!("{device}; dd if=/dev/zero of=$dev bs=4k count=1 oflag=direct"));
+    cluster.cli(&["volume", "move", "v", "--node", "node-2"]).unwrap();
+    assert!(!other_writes(&cluster));
+    cluster.cli(&["volume", "move", "v", "--node", "node-1"]).unwrap();
+    run(&format!(
+        "{device}; dd if=/dev/zero of=$dev bs=4k count=1 oflag=direct; nvme resv-release $dev --crkey=7 --rtype=1"
+    ));
+    assert!(other_writes(&cluster));
+    assert_eq!(cluster.volume("v").unwrap()["status"]["reservations"]["registrants"][0]["key"], "0000000000000007");
+}

@@ -1,0 +1,462 @@
+//! A real Linux kernel on the frontends that are not NVMe: booted from a volume by NBD and by vhost-user-blk, and with an engine of its own
+//! behind ublk. Engines are killed, and devices go and come, under writes that are verified.
+
+use std::cell::RefCell;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use e2e::engine::Engine;
+use e2e::guest::{Guest, GuestConfig, image};
+use e2e::programs::program;
+use serde_json::{Value, json};
+
+const STEP: Duration = Duration::from_secs(300);
+const MIB: u64 = 1 << 20;
+
+fn config() -> GuestConfig {
+    GuestConfig { extra_tools: ["fallocate", "fio", "socat"].map(String::from).into(), ..GuestConfig::default() }
+}
+
+fn shell(folder: &Path, script: &str) {
+    let done = Command::new("timeout").args(["300", "sh", "-exc", script]).current_dir(folder).output().unwrap();
+    assert!(done.status.success(), "{done:?}");
+}
+
+fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = Instant::now() + STEP;
+    while !holds() {
+        assert!(Instant::now() < end, "not in time: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+fn assert_refused(answer: Result<Value>, says: &str) {
+    let error = answer.unwrap_err().to_string();
+    assert!(error.contains(says), "{error}");
+}
+
+/// An engine whose device `data` of at least 64 MiB, never written, is a disk of a guest.
+trait Served {
+    fn rpc(&self, method: &str, params: Value) -> Result<Value>;
+    /// Ends the engine and starts another, which has nothing.
+    fn restart(&self, in_order: bool);
+    fn remove_devices(&self);
+    fn make_devices(&self);
+    fn attach(&self);
+    /// Runs a script where the engine is, with its process in `$engine`.
+    fn beside(&self, script: &str) -> String;
+
+    fn limit(&self, writes_per_second: u64) {
+        self.rpc("addax_set_qos", json!({"name": "s/data", "limits": {"w_ios_per_sec": writes_per_second}})).unwrap();
+    }
+
+    fn writes(&self) -> u64 {
+        self.rpc("bdev_get_iostat", json!({"names": ["s/data"]})).unwrap()["bdevs"][0]["num_write_ops"]
+            .as_u64()
+            .unwrap()
+    }
+}
+
+/// A limit of writes keeps fio from ending early, and has reads overtake writes, so that what is open is not the end of a queue.
+fn verify_through_outages(guest: &Guest, disk: &str, served: &impl Served) {
+    const RATE: u64 = 50;
+    served.limit(RATE);
+    let job = guest.spawn(&format!(
+        "fio --name=verify --filename={disk} --ioengine=libaio --direct=1 --rw=randwrite --bssplit=4k/90:64k/8:512k/2 --iodepth=32 \
+            --numjobs=2 --cpus_allowed=0,1 --cpus_allowed_policy=split --thread --size=32m --offset_increment=32m --verify=crc32c \
+            --verify_backlog=16 --verify_fatal=1 --fsync=200 --group_reporting --output-format=json --output=/tmp/report"
+    ));
+    let job = job.unwrap();
+    let mut began = Instant::now();
+    for outage in ["kill", "removal", "kill", "end in order", "kill at full speed"] {
+        let mut writes = 0;
+        until("writes go on", || {
+            writes = served.writes();
+            writes >= RATE || job.has_ended().unwrap()
+        });
+        assert!(!job.has_ended().unwrap(), "before the {outage}: {:?}", job.wait(STEP));
+        assert!(
+            writes as f64 <= (began.elapsed().as_secs_f64() + 1.0) * RATE as f64,
+            "{writes} writes are beyond the limit"
+        );
+        if outage == "kill at full speed" {
+            served.limit(0);
+        }
+        if outage == "removal" {
+            served.remove_devices();
+        } else {
+            served.restart(outage == "end in order");
+        }
+        served.make_devices();
+        began = Instant::now();
+        served.limit(RATE);
+        served.attach();
+    }
+    served.limit(0);
+    job.wait(STEP).unwrap().success().unwrap();
+    let report: Value = serde_json::from_str(&guest.check("sed -n '/^{/,$p' /tmp/report", STEP).unwrap()).unwrap();
+    let (written, read) = (&report["jobs"][0]["write"], &report["jobs"][0]["read"]);
+    assert!(written["io_bytes"] == 64 * MIB && read["io_bytes"].as_u64() >= Some(64 * MIB), "{report}");
+    let pause = written["clat_ns"]["max"].as_f64().unwrap() / 1e9;
+    println!("{disk}: {} writes verified through 5 outages; the longest took {pause:.1} s", written["total_ios"]);
+    assert_eq!(guest.check("dmesg | grep -i -E 'I/O error|not a head|WARNING:' || true", STEP).unwrap(), "");
+}
+
+/// Zeroes and discards arrive, and an engine whose disks are idle is not even woken.
+fn clear_and_rest(guest: &Guest, disk: &str, served: &impl Served) {
+    let clusters = || {
+        let told = served.rpc("bdev_get_bdevs", json!({"name": "s/data"})).unwrap();
+        told[0]["driver_specific"]["lvol"]["num_allocated_clusters"].as_u64().unwrap()
+    };
+    let before = clusters();
+    let script = format!(
+        "set -e; blkdiscard -o $((8 << 20)) -l $((40 << 20)) {disk}; /sbin/fallocate -z -o 8192 -l 8192 {disk}
+        [ $(cat /sys/block/$(basename {disk})/queue/write_zeroes_max_bytes) -gt 0 ]
+        for block in 1 2 3 4 2048; do dd if={disk} iflag=direct bs=4k skip=$block count=1 | tr -d '\\0' | head -c 1 | wc -c; done; sync"
+    );
+    assert_eq!(guest.check(&script, STEP).unwrap(), "1\n0\n0\n1\n0\n");
+    until("the space is back", || clusters() == before - 40);
+    let time = "cat /proc/$engine/task/*/schedstat | awk '{ns += $1} END {print int(ns / 1000)}'";
+    let micros: u64 = served.beside(&format!("a=$({time}); sleep 2; echo $(($({time}) - a))")).trim().parse().unwrap();
+    println!("{disk}: the idle engine used {micros} µs in 2 s");
+    assert!(micros < 100_000);
+}
+
+fn make_store(served: &impl Served, volumes: &[(&str, u64)]) {
+    served.rpc("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": MIB})).unwrap();
+    for (name, mib) in volumes {
+        let volume = json!({"lvs_name": "s", "lvol_name": name, "size_in_mib": mib, "thin_provision": true});
+        served.rpc("bdev_lvol_create", volume).unwrap();
+    }
+}
+
+fn open_disk(served: &impl Served, file: &Path) {
+    served.rpc("bdev_uring_create", json!({"name": "disk", "filename": file, "block_size": 4096})).unwrap();
+    served.rpc("bdev_wait_for_examine", Value::Null).unwrap();
+}
+
+/// The guest's disks are `root`, `data`, and `view`, which may only be read.
+struct Vhost(RefCell<Engine>);
+
+impl Vhost {
+    fn path(&self, name: &str) -> String {
+        self.0.borrow().folder().join(name).display().to_string()
+    }
+}
+
+impl Served for Vhost {
+    fn rpc(&self, method: &str, params: Value) -> Result<Value> {
+        self.0.borrow().rpc(method, params)
+    }
+
+    fn restart(&self, in_order: bool) {
+        assert!(!in_order || self.0.borrow_mut().terminate().unwrap());
+        self.0.borrow_mut().restart().unwrap();
+    }
+
+    fn remove_devices(&self) {
+        self.rpc("bdev_uring_delete", json!({"name": "disk"})).unwrap();
+        let told = self.rpc("vhost_get_controllers", json!({"name": self.path("data")})).unwrap();
+        assert!(
+            told[0]["backend_specific"]["block"]["bdev"].is_null() && told[0]["sessions"][0]["max_queues"] == 2,
+            "{told}"
+        );
+    }
+
+    fn make_devices(&self) {
+        open_disk(self, self.path("disk").as_ref());
+    }
+
+    fn attach(&self) {
+        for (name, device) in [("root", "s/root"), ("data", "s/data"), ("view", "s/data")] {
+            let params =
+                json!({"ctrlr": self.path(name), "dev_name": device, "serial": name, "readonly": name == "view"});
+            assert_eq!(self.rpc("addax_vhost_attach_controller", params).unwrap()["socket"], self.path(name));
+        }
+    }
+
+    fn beside(&self, script: &str) -> String {
+        let engine = self.0.borrow().pid().unwrap().to_string();
+        String::from_utf8(Command::new("sh").args(["-c", script]).env("engine", engine).output().unwrap().stdout)
+            .unwrap()
+    }
+}
+
+#[test]
+fn linux_boots_from_a_volume_by_nbd_and_by_vhost_user_and_outlives_the_engine() {
+    let served = Vhost(Engine::start(&["-m", "0x1"]).unwrap().into());
+    let folder = served.0.borrow().folder().to_owned();
+    shell(&folder, "truncate -s 1G disk");
+    served.make_devices();
+    make_store(&served, &[("root", 256), ("data", 64)]);
+    let export = json!({"address": served.path("nbd"), "bdev_name": "s/root"});
+    served.rpc("addax_nbd_add_export", export).unwrap();
+    let (files, uri) =
+        (image::build(&config().extra_tools).unwrap().initrd, format!("nbd+unix:///?socket={}", served.path("nbd")));
+    let install = format!(
+        "mkdir tree; (cd tree; busybox cpio -id <{}); PATH=$PATH:/sbin mke2fs -q -t ext4 -b 4096 -d tree image 256M
+        qemu-img convert -n --target-is-zero -f raw -O raw image '{uri}'; rm -r tree image",
+        files.display()
+    );
+    shell(&folder, &install);
+    let boot = |options: String| {
+        let qemu_options = options.split_whitespace().map(String::from).collect();
+        let guest = Guest::boot(GuestConfig { qemu_options, root: Some("/dev/vda".into()), ..config() }).unwrap();
+        guest.check("grep '^/dev/vda / ext4 rw' /proc/mounts", STEP).unwrap();
+        guest
+    };
+
+    let guest = boot(format!(
+        "-drive file={uri},format=raw,if=none,id=root -device virtio-blk-pci,drive=root,logical_block_size=4096,physical_block_size=4096"
+    ));
+    guest
+        .check("head -c 3000000 /dev/urandom >/root/kept && md5sum /root/kept /sbin/* >/root/sums && sync", STEP)
+        .unwrap();
+    drop(guest);
+    served.rpc("addax_nbd_remove_export", json!({"address": served.path("nbd")})).unwrap();
+
+    served.attach();
+    let disks = ["root", "data", "view"].map(|name| {
+        format!(
+            "-chardev socket,id=of-{name},path={},reconnect=1 -device vhost-user-blk-pci,chardev=of-{name}",
+            served.path(name)
+        )
+    });
+    let guest = boot(format!(
+        "-object memory-backend-memfd,id=ram,size=1G,share=on -machine memory-backend=ram {}",
+        disks.join(" ")
+    ));
+    let facts = "cd /sys/block; echo $(cat vdb/serial) $(cat vdb/ro vdc/ro vdb/queue/logical_block_size vdb/cache_type; ls vdb/mq)";
+    assert_eq!(guest.check(facts, STEP).unwrap(), "data 0 1 4096 write back 0 1\n");
+    assert_refused(served.rpc("vhost_delete_controller", json!({"ctrlr": served.path("data")})), "busy");
+
+    verify_through_outages(&guest, "/dev/vdb", &served);
+    guest.check("echo 3 >/proc/sys/vm/drop_caches && md5sum -c /root/sums", STEP).unwrap();
+    clear_and_rest(&guest, "/dev/vdb", &served);
+
+    // While it is served, and while it is not.
+    for mib in [96, 128] {
+        if mib == 128 {
+            assert_eq!(
+                served.rpc("addax_vhost_detach_controller", json!({"ctrlr": served.path("data")})).unwrap(),
+                true
+            );
+        }
+        served.rpc("bdev_lvol_resize", json!({"name": "s/data", "size_in_mib": mib})).unwrap();
+        served.attach();
+        until("the guest sees the size", || {
+            guest.check("blockdev --getsize64 /dev/vdb", STEP).unwrap() == format!("{}\n", mib * MIB)
+        });
+    }
+    guest.check("dd if=/dev/zero of=/dev/vdb oflag=direct bs=1M seek=127 count=1", STEP).unwrap();
+}
+
+#[test]
+fn controllers_are_saved_refuse_what_is_wrong_and_outlive_hostile_peers() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = Engine::start(&["-m", "0x1", "-S", folder.path().to_str().unwrap()]).unwrap();
+    for name in ["a", "b"] {
+        engine.rpc("bdev_malloc_create", json!({"name": name, "num_blocks": 64, "block_size": 512})).unwrap();
+    }
+    let made = json!({"ctrlr": "one", "dev_name": "a", "cpumask": "0x1", "readonly": false});
+    engine.rpc("vhost_create_blk_controller", made.clone()).unwrap();
+    let saved = engine.rpc("framework_get_config", json!({"name": "vhost_blk"})).unwrap();
+    assert_eq!(saved, json!([{"method": "vhost_create_blk_controller", "params": made}]));
+    assert_refused(engine.rpc("vhost_create_blk_controller", made), "-32602 File exists");
+    for (params, says) in [
+        (json!({"ctrlr": "one", "dev_name": "b"}), "-17"),
+        (json!({"ctrlr": "two", "dev_name": "a"}), "claimed by vhost"),
+        (json!({"ctrlr": "two", "dev_name": "c"}), "-19"),
+        (json!({"ctrlr": "two", "dev_name": "b", "cpumask": "0x2"}), "cpumask"),
+        (json!({"ctrlr": engine.socket(), "dev_name": "b"}), "-98"),
+        (json!({"ctrlr": "two", "dev_name": "b", "serial": "x".repeat(21)}), "serial"),
+    ] {
+        assert_refused(engine.rpc("addax_vhost_attach_controller", params), says);
+    }
+    engine.rpc("vhost_create_blk_controller", json!({"ctrlr": "two", "dev_name": "b"})).unwrap();
+
+    let send = |words: &[u32]| {
+        let mut peer = UnixStream::connect(folder.path().join("one")).unwrap();
+        peer.set_read_timeout(Some(STEP)).unwrap();
+        peer.write_all(&words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>()).unwrap();
+        peer
+    };
+    // Unknown, of another version, too long, a ring too many, memory without its file, a kick without its descriptor.
+    let wrong: [&[u32]; 6] =
+        [&[99, 1, 0], &[1, 2, 0], &[2, 1, u32::MAX], &[8, 1, 8, 256, 8], &[5, 1, 8, 1, 0], &[12, 1, 8, 0, 0]];
+    for words in wrong {
+        assert_eq!(send(words).read(&mut [0]).unwrap(), 0, "{words:?}");
+    }
+    let (mut honest, mut answer) = (send(&[24, 1, 20, 0, 8, 0, 0, 0]), [0; 32]);
+    honest.read_exact(&mut answer).unwrap();
+    assert_eq!(answer[24..], 64_u64.to_le_bytes());
+    for was_there in [true, false] {
+        assert_eq!(engine.rpc("addax_vhost_detach_controller", json!({"ctrlr": "one"})).unwrap(), was_there);
+    }
+    assert!(honest.read(&mut [0]).unwrap() == 0 && !folder.path().join("one").exists());
+    engine.rpc("vhost_delete_controller", json!({"ctrlr": "two"})).unwrap();
+    assert_eq!(engine.rpc("vhost_get_controllers", Value::Null).unwrap(), json!([]));
+}
+
+/// An engine in the guest. Its disks are `files` and `data`, whose queues are so short that fio fills them.
+struct Ublk<'a>(&'a Guest);
+
+impl Ublk<'_> {
+    fn start(&self, name: &str) {
+        let script = format!(
+            "setsid /tmp/engine --no-huge -s 16 -r /tmp/{name}.sock >>/dev/console 2>&1 & echo $! >/tmp/{name}.pid
+            until socat -u /dev/null UNIX:/tmp/{name}.sock; do usleep 50000; done"
+        );
+        self.0.check(&script, STEP).unwrap();
+    }
+
+    fn rpc_of(&self, name: &str, method: &str, params: Value) -> Result<Value> {
+        let call = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params});
+        let answer = self.0.check(&format!("echo '{call}' | socat -t 300 - UNIX:/tmp/{name}.sock"), STEP)?;
+        let mut answer: Value = serde_json::from_str(&answer)?;
+        if let Some(error) = answer.get("error") {
+            bail!("{} {}", error["code"], error["message"]);
+        }
+        Ok(answer["result"].take())
+    }
+}
+
+impl Served for Ublk<'_> {
+    fn rpc(&self, method: &str, params: Value) -> Result<Value> {
+        self.rpc_of("first", method, params)
+    }
+
+    fn restart(&self, in_order: bool) {
+        let signal = if in_order { "TERM" } else { "KILL" };
+        self.beside(&format!(
+            "kill -{signal} $engine; while socat -u /dev/null UNIX:/tmp/first.sock; do usleep 50000; done"
+        ));
+        self.start("first");
+    }
+
+    fn remove_devices(&self) {
+        self.rpc("bdev_uring_delete", json!({"name": "disk"})).unwrap();
+        assert!(self.rpc("ublk_get_disks", json!({})).unwrap()[0]["bdev_name"].is_null());
+    }
+
+    fn make_devices(&self) {
+        open_disk(self, "/tmp/disk".as_ref());
+    }
+
+    /// In another order than that of their numbers.
+    fn attach(&self) {
+        for (name, device) in [("s/data", "/dev/ublkb1"), ("s/files", "/dev/ublkb0")] {
+            let params = json!({"bdev_name": name, "num_queues": 2, "queue_depth": 16});
+            assert_eq!(self.rpc("addax_ublk_attach_disk", params).unwrap()["ublk_device"], device);
+        }
+    }
+
+    fn beside(&self, script: &str) -> String {
+        self.0.check(&format!("engine=$(cat /tmp/first.pid); {script}"), STEP).unwrap()
+    }
+}
+
+#[test]
+fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
+    let folder = tempfile::tempdir().unwrap();
+    shell(
+        folder.path(),
+        &format!("strip -o engine {}; truncate -s %512 engine", program("addax-engine").unwrap().display()),
+    );
+    let guest = Guest::boot(config().drive(folder.path().join("engine"))).unwrap();
+    guest.check("cat /dev/vda >/tmp/engine && chmod +x /tmp/engine && truncate -s 256M /tmp/disk", STEP).unwrap();
+    let served = Ublk(&guest);
+    served.start("first");
+    served.make_devices();
+    make_store(&served, &[("files", 32), ("data", 64), ("other", 32)]);
+    assert_refused(
+        served.rpc("addax_ublk_attach_disk", json!({"bdev_name": "s/data"})),
+        "-95 \"ublk cannot be used here",
+    );
+    guest.check("modprobe ublk_drv", STEP).unwrap();
+
+    let numbered = |name: &str, id: u32| json!({"bdev_name": name, "ublk_id": id});
+    served.rpc("ublk_create_target", json!({"cpumask": "0x1"})).unwrap();
+    assert_eq!(served.rpc("ublk_start_disk", numbered("s/files", 0)).unwrap(), 0);
+    assert_refused(served.rpc("ublk_start_disk", numbered("s/other", 0)), "-17");
+    assert_refused(served.rpc("ublk_start_disk", numbered("s/files", 0)), "-16");
+    served.attach();
+    let disks = served.rpc("ublk_get_disks", json!({})).unwrap();
+    assert_eq!(served.rpc("framework_get_config", json!({"name": "ublk"})).unwrap().as_array().unwrap().len(), 3);
+    let files =
+        "mkfs.ext4 -q /dev/ublkb0 && mount -t ext4 /dev/ublkb0 /mnt && cp /sbin/fio /mnt && ls /sys/block/ublkb1/mq";
+    assert_eq!(guest.check(files, STEP).unwrap(), "0\n1\n");
+
+    verify_through_outages(&guest, "/dev/ublkb1", &served);
+    guest
+        .check(
+            "umount /mnt && e2fsck -fn /dev/ublkb0 && mount -t ext4 /dev/ublkb0 /mnt && cmp /sbin/fio /mnt/fio && umount /mnt",
+            STEP,
+        )
+        .unwrap();
+    clear_and_rest(&guest, "/dev/ublkb1", &served);
+
+    // What a living engine serves is not another's to remove.
+    served.start("second");
+    assert_refused(
+        served.rpc_of("second", "addax_ublk_detach_disk", json!({"uuid": disks[0]["uuid"]})),
+        "is served by process",
+    );
+
+    // What a dead one has left goes to its own device only, or away with what waits there.
+    served.restart(false);
+    served.make_devices();
+    served.rpc("ublk_create_target", json!({})).unwrap();
+    assert_refused(served.rpc("ublk_recover_disk", numbered("s/other", 0)), "-19");
+    assert_refused(
+        served.rpc("addax_ublk_attach_disk", json!({"bdev_name": "s/files", "read_only": true})),
+        "read_only",
+    );
+    assert_eq!(
+        served.rpc("addax_ublk_attach_disk", json!({"bdev_name": "s/other", "read_only": true})).unwrap()["id"],
+        2
+    );
+    assert_eq!(served.rpc("ublk_recover_disk", numbered("s/files", 0)).unwrap(), 0);
+    guest.check("e2fsck -fn /dev/ublkb0 && [ $(cat /sys/block/ublkb2/ro) = 1 ]", STEP).unwrap();
+    let waiting = |id: u32| {
+        let job = guest.spawn(&format!("dd if=/dev/ublkb{id} iflag=direct of=/dev/null bs=4k count=1")).unwrap();
+        guest.check(&format!("until ls -l /proc/[0-9]*/fd | grep ublkb{id}; do usleep 50000; done"), STEP).unwrap();
+        job
+    };
+    let job = waiting(1);
+    for was_there in [true, false] {
+        assert_eq!(served.rpc("addax_ublk_detach_disk", json!({"uuid": disks[1]["uuid"]})).unwrap(), was_there);
+    }
+    assert_ne!(job.wait(STEP).unwrap().code, 0);
+    served.remove_devices();
+    let job = waiting(0);
+    served.rpc("ublk_stop_disk", json!({"ublk_id": 0})).unwrap();
+    assert_ne!(job.wait(STEP).unwrap().code, 0);
+    served.rpc("ublk_destroy_target", Value::Null).unwrap();
+    assert_eq!(guest.check("ls /dev/ublk*; dmesg | grep WARNING: || true", STEP).unwrap(), "/dev/ublk-control\n");
+}
+
+#[test]
+#[ignore = "needs a later kernel, and programs that are fast enough for a whole node under emulation; make guest-latest"]
+fn a_volume_is_a_ublk_disk_that_grows_and_outlives_its_engine() {
+    let folder = tempfile::tempdir().unwrap();
+    let strip = ["addax", "addax-engine"].map(|name| format!("strip -o {name} {}", program(name).unwrap().display()));
+    shell(folder.path(), &format!("{}; tar -cf programs addax addax-engine", strip.join("; ")));
+    let guest =
+        Guest::boot(GuestConfig { memory_mib: 2048, ..config() }.drive(folder.path().join("programs"))).unwrap();
+    let script = "set -ex; tar -xf /dev/vda -C /sbin; modprobe ublk_drv; export HOME=/root
+        addax up --nodes 1 --disk-size 512MiB >&2
+        addax volume create v --size 32MiB --replicas 1 >&2; addax volume set v --frontend ublk >&2
+        addax volume attach v --node node-1 | grep -q /dev/ublkb0
+        mkfs.ext4 -q /dev/ublkb0; mount -t ext4 /dev/ublkb0 /mnt; cp /sbin/fio /mnt; sync
+        kill -9 $(pidof addax-engine); cp /sbin/nvme /mnt; sync
+        addax volume expand v 64MiB >&2; blockdev --getsize64 /dev/ublkb0
+        dd if=/dev/zero of=/dev/ublkb0 oflag=direct bs=1M seek=63 count=1
+        echo 3 >/proc/sys/vm/drop_caches; cmp /sbin/fio /mnt/fio; cmp /sbin/nvme /mnt/nvme; umount /mnt
+        addax volume detach v >&2; [ ! -e /dev/ublkb0 ]";
+    assert_eq!(guest.check(script, STEP).unwrap(), format!("{}\n", 64 * MIB));
+}

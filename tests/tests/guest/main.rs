@@ -1,0 +1,14 @@
+//! End-to-end tests with a real Linux kernel as the host. They boot a guest under QEMU.
+#![allow(clippy::unwrap_used)]
+
+mod guest;
+mod guest_access;
+mod guest_engine;
+mod guest_frontends;
+mod guest_move;
+mod guest_nvme;
+mod guest_paths;
+mod guest_spdk;
+mod guest_tls;
+mod guest_volume;
+mod kubelet;

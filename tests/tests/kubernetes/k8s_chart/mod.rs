@@ -1,0 +1,333 @@
+//! The chart on a real kube-apiserver that holds everybody to their roles. There is no kubelet here (`make kubelet` has one): the
+//! test starts the programs of two nodes itself, with the arguments and the accounts that the chart gives them.
+
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+
+use base64::Engine;
+use e2e::helm::{self, ROOT, helm};
+use e2e::kube::{self, RealApi};
+use e2e::kubectl::Kubectl;
+use e2e::objects::{Objects, wait};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+
+const EVERYTHING: &str = "-f tests/tests/kubernetes/k8s_chart/everything.yaml";
+/// Names and addresses, which no other test has.
+const NODES: [(&str, &str); 2] = [("a", "127.0.9.1"), ("b", "127.0.9.2")];
+const SECRET: &str = "secrets/addax-node";
+
+#[test]
+fn the_chart_is_sound_and_bad_values_are_named() {
+    if !helm::is_available() {
+        return;
+    }
+    for values in ["", EVERYTHING] {
+        helm(None, &format!("lint --strict ./deploy {values}")).unwrap();
+    }
+    for (option, words) in [
+        ("--set agent.memoryMib=64", "memoryMib"),
+        ("--set ports.data=65000", "/ports/data"),
+        ("--set stateDir=var", "/stateDir"),
+        ("--set csi.frontend=iscsi", "/csi/frontend"),
+        ("--set firstDiskSize=20GB", "/firstDiskSize"),
+        ("-n storage", "'storage' must be 'addax-system'"),
+    ] {
+        let error = helm(None, &format!("template addax ./deploy {option}")).unwrap_err().to_string();
+        assert!(error.split_once('\n').unwrap().1.contains(words), "{error}");
+    }
+    let chart = helm(None, "show chart ./deploy").unwrap();
+    assert!(chart.contains(concat!("appVersion: ", env!("CARGO_PKG_VERSION"))), "{chart}");
+}
+
+struct Site {
+    programs: Vec<Child>,
+    objects: Objects,
+    kubectl: Kubectl,
+    api: RealApi,
+    folder: tempfile::TempDir,
+}
+
+impl Site {
+    fn begin() -> Option<Self> {
+        (helm::is_available() && kube::is_available()).then_some(())?;
+        let api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start_strict(None)).unwrap();
+        let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::find(&api.kubeconfig()).unwrap()?);
+        let site = Self { programs: Vec::new(), objects, kubectl, api, folder: tempfile::tempdir().unwrap() };
+        site.kubectl("apply -f ../deploy/namespace.yaml");
+        Some(site)
+    }
+
+    fn kubectl(&self, line: &str) -> String {
+        self.kubectl.run(&["-n", "addax-system"].into_iter().chain(line.split(' ')).collect::<Vec<_>>(), "").unwrap()
+    }
+
+    fn helm(&self, line: &str) -> String {
+        helm(Some(&self.api.kubeconfig()), line).unwrap()
+    }
+
+    fn cli(&self, line: &str) {
+        let mut command = Command::new(e2e::programs::program("addax").unwrap());
+        let output = command.arg("--kubeconfig").arg(self.api.kubeconfig()).args(line.split(' ')).output().unwrap();
+        assert!(output.status.success(), "addax {line}: {output:?}");
+    }
+
+    /// What stands for the root of a node's file system.
+    fn root(&self, node: &str) -> PathBuf {
+        self.folder.path().join(node)
+    }
+
+    fn log(&self, node: &str, role: &str) -> String {
+        fs::read_to_string(self.root(node).join(role)).unwrap()
+    }
+
+    /// Starts the first container of a workload as a kubelet would, without the container.
+    fn start(&mut self, (node, address): (&str, &str), kind: &str, role: &str) -> u32 {
+        let workload: Value = serde_json::from_str(&self.kubectl(&format!("get {kind}/addax-{role} -o json"))).unwrap();
+        let (pod, root) = (&workload["spec"]["template"]["spec"], self.root(node));
+        let token = self.kubectl(&format!("create token {}", pod["serviceAccountName"].as_str().unwrap()));
+        let kubeconfig = root.join(format!("{role}.kubeconfig"));
+        fs::create_dir_all(&root).unwrap();
+        fs::write(&kubeconfig, self.api.kubeconfig_text(token.trim())).unwrap();
+        let args = pod["containers"][0]["args"].as_array().unwrap().iter().map(|arg| {
+            let arg = arg.as_str().unwrap().replace("-dir=/", &format!("-dir={}/", root.display()));
+            arg.replace("$(NODE_NAME)", node).replace("$(HOST_IP)", address).replace("$(POD_IP)", address)
+        });
+        let mut command = Command::new(e2e::programs::program("addax").unwrap());
+        command.args(args).env("ADDAX_KUBECONFIG", kubeconfig).env("ADDAX_LOG", "info").process_group(0);
+        self.programs.push(command.stderr(File::create(root.join(role)).unwrap()).spawn().unwrap());
+        self.programs.last().unwrap().id()
+    }
+
+    /// Brings the Secret to a node, as its kubelet would.
+    fn bring_certificates(&self, node: &str) {
+        let (secret, root) = (self.objects.get(SECRET), self.root(node));
+        let new = tempfile::tempdir_in(self.folder.path()).unwrap().keep();
+        for name in ["ca.crt", "tls.crt", "tls.key"] {
+            let text = base64::engine::general_purpose::STANDARD.decode(secret["data"][name].as_str().unwrap());
+            fs::write(new.join(name), text.unwrap()).unwrap();
+        }
+        let folder = root.join("etc/addax/tls");
+        fs::create_dir_all(root.join("etc/addax")).unwrap();
+        let _ = fs::remove_dir_all(&folder);
+        fs::rename(new, folder).unwrap();
+    }
+
+    fn data_plane(&self, node: &str) -> Option<Pid> {
+        let known = fs::read(self.root(node).join(format!("var/lib/addax/nodes/{node}/agent/data-plane.pid"))).ok()?;
+        Some(Pid::from_raw(serde_json::from_slice::<Value>(&known).ok()?["pid"].as_i64()? as i32))
+    }
+
+    /// Opens the volume at a node, which takes the agent of the other one, and closes it again.
+    fn serves(&self, node: &str) {
+        self.cli(&format!("volume attach v --node {node} --host-nqn nqn.2026-11.io.addax:host:test"));
+        self.objects.status("volumes/v", json!({"state": "attached", "robustness": "healthy"}));
+        self.cli("volume detach v");
+    }
+
+    /// All objects with "addax" in their kind, namespace or name. Events go by their age.
+    fn ours(&self) -> Vec<String> {
+        let kinds = self.kubectl("api-resources --verbs=list,delete -o name");
+        let kinds: Vec<&str> = kinds.lines().filter(|kind| !kind.starts_with("events")).collect();
+        let columns = "custom-columns=API:.apiVersion,KIND:.kind,SPACE:.metadata.namespace,NAME:.metadata.name";
+        // A kind may go between the two questions.
+        let all = self.kubectl.run(&["get", &kinds.join(","), "-A", "-o", columns], "");
+        let all = all.unwrap_or_else(|error| format!("addax: {error}"));
+        all.lines().filter(|line| line.contains("addax")).map(str::to_owned).collect()
+    }
+
+    fn stop(&mut self) {
+        for mut child in self.programs.drain(..) {
+            let _ = (kill(Pid::from_raw(-(child.id() as i32)), Signal::SIGKILL), child.wait());
+        }
+        for pid in NODES.iter().filter_map(|(node, _)| self.data_plane(node)) {
+            let _ = kill(pid, Signal::SIGKILL);
+        }
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        if !self.programs.is_empty() {
+            self.stop();
+        }
+        if std::thread::panicking() {
+            for (node, role) in
+                NODES.iter().flat_map(|(node, _)| ["steward", "agent", "manager"].map(|role| (node, role)))
+            {
+                eprintln!(
+                    "--- {role} of {node}\n{}",
+                    fs::read_to_string(self.root(node).join(role)).unwrap_or_default()
+                );
+            }
+            eprintln!("refused: {:#?}", self.api.refusals());
+        }
+    }
+}
+
+/// The server takes all that the chart can make, and the examples. Of other projects' kinds it knows only the names.
+fn dry_runs(site: &Site) {
+    for (group, kind, plural, scope) in [
+        ("monitoring.coreos.com", "ServiceMonitor", "servicemonitors", "Namespaced"),
+        ("monitoring.coreos.com", "PrometheusRule", "prometheusrules", "Namespaced"),
+        ("snapshot.storage.k8s.io", "VolumeSnapshot", "volumesnapshots", "Namespaced"),
+        ("snapshot.storage.k8s.io", "VolumeSnapshotClass", "volumesnapshotclasses", "Cluster"),
+        ("cbt.storage.k8s.io", "SnapshotMetadataService", "snapshotmetadataservices", "Cluster"),
+    ] {
+        let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+        let version = if group.starts_with("cbt") { "v1beta1" } else { "v1" };
+        let versions = json!([{"name": version, "served": true, "storage": true, "schema": schema}]);
+        let spec =
+            json!({"group": group, "names": {"kind": kind, "plural": plural}, "scope": scope, "versions": versions});
+        let metadata = json!({"annotations": {"api-approved.kubernetes.io": "unapproved, a stand-in"}});
+        site.objects.create(&format!("crds/{plural}.{group}"), json!({"metadata": metadata, "spec": spec}));
+    }
+    site.kubectl("create serviceaccount default");
+    let everything = site.helm(&format!("template addax ./deploy {EVERYTHING} -a snapshot.storage.k8s.io/v1"));
+    let apply = "apply -n addax-system --server-side --dry-run=server --validate=strict --warnings-as-errors";
+    let line = format!("{apply} -f - -f {ROOT}/deploy/examples -f {ROOT}/deploy/manifests.yaml");
+    // New kinds are served a moment after they were made.
+    wait(|| site.kubectl.run(&line.split(' ').collect::<Vec<_>>(), &everything), Result::is_ok).unwrap();
+
+    // Where pods are to be restricted, the server warns of each workload that is not.
+    site.kubectl("label namespace addax-system pod-security.kubernetes.io/warn=restricted");
+    let is_restricted = |file| {
+        let part = site.helm(&format!("template addax ./deploy {EVERYTHING} -s templates/{file}.yaml"));
+        site.kubectl.run(&format!("{apply} -f -").split(' ').collect::<Vec<_>>(), &part).is_ok()
+    };
+    wait(|| is_restricted("agent"), |is_it| !is_it);
+    assert_eq!(["manager", "steward", "csi-controller", "csi-node"].map(is_restricted), [true, true, true, false]);
+    site.kubectl("label namespace addax-system pod-security.kubernetes.io/warn-");
+}
+
+/// Each account is refused what would make it more than it is.
+fn rights_end(site: &Site) {
+    let may = |role: &str, what: &str| {
+        let line = format!("auth can-i --as system:serviceaccount:addax-system:addax-{role} {what}");
+        site.kubectl.run(&line.split(' ').collect::<Vec<_>>(), "").is_ok()
+    };
+    assert!(may("agent", "get volumes.addax.io -n addax-system"));
+    for (role, what) in [
+        ("agent", "get secrets -n addax-system"),
+        ("agent", "delete volumes.addax.io -n addax-system"),
+        ("manager", "create pods -n addax-system"),
+        ("manager", "create engineimages.addax.io -n addax-system"),
+        ("manager", "list secrets -n default"),
+        ("manager", "delete pods -n default"),
+        ("manager", "patch nodes"),
+        ("csi-controller", "get secrets -n default"),
+        ("csi-node", "delete volumes.addax.io -n addax-system"),
+        ("steward", "get secrets/addax-webhook -n addax-system"),
+    ] {
+        assert!(!may(role, what), "{role} may {what}");
+    }
+    let line = "-n addax-system run addax-guard-x --image=busybox --privileged --dry-run=server \
+                --as=system:serviceaccount:addax-system:addax-steward";
+    let is_refused =
+        |answer: &anyhow::Result<String>| answer.as_ref().is_ok_and(|why| why.contains("a guard runs its image"));
+    wait(|| site.kubectl.refused(&line.split(' ').collect::<Vec<_>>(), ""), is_refused).unwrap();
+}
+
+/// A node that has seen a rotation and one that has not work together, and no data plane notices.
+fn rotation(site: &Site) {
+    let (before, planes) = (site.objects.get(SECRET)["data"].take(), NODES.map(|(node, _)| site.data_plane(node)));
+    site.objects.patch(SECRET, json!({"stringData": {"rotate-at": jiff::Timestamp::now().to_string()}}));
+    site.objects.until(SECRET, json!({"data": {"tls.crt": before["next.crt"]}}));
+    site.bring_certificates("a");
+    for (role, words) in [("agent", "the agent is up"), ("manager", "the lease of this node is held")] {
+        wait(
+            || site.log("a", role).split_once("were replaced").is_some_and(|(_, since)| since.contains(words)),
+            |is_up| *is_up,
+        );
+    }
+    site.serves("a");
+    site.serves("b");
+    assert_eq!(NODES.map(|(node, _)| site.data_plane(node)), planes);
+}
+
+/// The container's first process brings a dead agent back, which finds its data plane.
+fn death_of_an_agent(site: &Site, keeper: u32) {
+    let child = || {
+        let is_child = |pid: &i32| {
+            fs::read_to_string(format!("/proc/{pid}/status"))
+                .is_ok_and(|text| text.contains(&format!("\nPPid:\t{keeper}\n")))
+        };
+        fs::read_dir("/proc")
+            .unwrap()
+            .flatten()
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .find(is_child)
+    };
+    let (agent, plane) = (child().unwrap(), site.data_plane("b"));
+    kill(Pid::from_raw(agent), Signal::SIGKILL).unwrap();
+    wait(child, |now| now.is_some_and(|now| now != agent));
+    site.serves("b");
+    assert_eq!(site.data_plane("b"), plane);
+}
+
+/// A budget's guard is there, comes back, and cannot be evicted until its node can go.
+fn drain(site: &Site) {
+    let (guard, ready) =
+        ("pods/addax-guard-b", json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}));
+    let first = site.objects.until(guard, json!({"spec": {"nodeName": "b"}}));
+    site.objects.patch(&format!("{guard}/status"), json!({"status": {"phase": "Failed"}}));
+    wait(
+        || site.objects.get(guard)["metadata"]["uid"].take(),
+        |uid| uid.is_string() && *uid != first["metadata"]["uid"],
+    );
+    site.objects.patch(&format!("{guard}/status"), json!({ "status": ready }));
+    site.objects.status("budgets/addax-agent-b", json!({"currentHealthy": 1}));
+    let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "addax-guard-b"}});
+    assert_eq!(site.objects.send("POST", &format!("{guard}/eviction"), eviction).unwrap_err().0, 429);
+    site.kubectl("drain b --ignore-daemonsets --timeout=120s");
+    site.objects.until(guard, Value::Null);
+    site.kubectl("uncordon b");
+}
+
+#[test]
+fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
+    let Some(mut site) = Site::begin() else { return };
+    dry_runs(&site);
+    // The disk of a machine for tests may be nearly full, and its processors busy.
+    let values =
+        "firstDiskSize=1GiB,settings.storage-minimal-available-percentage=0,settings.node-lease-duration-seconds=60";
+    site.helm(&format!("install addax ./deploy --set {values}"));
+    site.api.start_these_controllers("garbagecollector,namespace,disruption").unwrap();
+    rights_end(&site);
+
+    site.start(NODES[0], "deployment", "steward");
+    wait(|| site.objects.get(SECRET)["data"]["ca.crt"].is_string(), |is_made| *is_made);
+    let [_, keeper] = NODES.map(|node| {
+        site.objects.create(&format!("kubenodes/{}", node.0), json!({}));
+        site.bring_certificates(node.0);
+        site.start(node, "daemonset", "manager");
+        site.start(node, "daemonset", "agent")
+    });
+    for (node, _) in NODES {
+        site.kubectl(&format!("wait --for=create --timeout=120s nodes.addax.io/{node}"));
+    }
+    site.kubectl("wait --for=condition=Schedulable --timeout=120s nodes.addax.io --all");
+    site.cli("volume create v --size 64MiB --replicas 2");
+    site.cli("snapshot create v --name s --no-wait");
+    site.serves("a");
+    site.cli(&format!("support-bundle --file {}", site.folder.path().join("bundle.tar.gz").display()));
+    rotation(&site);
+    death_of_an_agent(&site, keeper);
+    drain(&site);
+
+    let secret = site.objects.get(SECRET)["data"].take();
+    site.helm("upgrade addax ./deploy --reuse-values --set log.format=json");
+    assert_eq!(site.objects.get(SECRET)["data"], secret, "an upgrade has touched the keys");
+    assert!(site.objects.get("validators/addax-webhook")["webhooks"][0]["clientConfig"]["caBundle"].is_string());
+    assert_eq!(site.api.refusals().unwrap(), Vec::<String>::new());
+    assert!(site.ours().len() > 60, "{:#?}", site.ours());
+
+    site.cli("uninstall --delete-all-data");
+    site.stop();
+    site.helm("uninstall addax");
+    site.kubectl("delete -f ../deploy/namespace.yaml --timeout=120s");
+    wait(|| site.ours(), Vec::is_empty);
+}

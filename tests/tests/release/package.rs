@@ -1,0 +1,30 @@
+//! The Debian package, made from the programs as the tests build them, and unpacked beside the machine's own files.
+
+use std::process::Command;
+
+use e2e::helm::ROOT;
+
+/// What the units start is there and takes their arguments, with the defaults and with what the comments suggest.
+const CHECK: &str = r#"
+DPKG_DEB_COMPRESSOR_TYPE=none deploy/debian/package.sh "$1" "$2"
+cd "$2"
+dpkg-deb --field addax_*.deb Depends | grep libssl
+dpkg-deb --extract addax_*.deb .
+usr/bin/addax-engine --version
+eval "$(sed 's/^#\([A-Z_]*=\)/\1/' etc/default/addax)"
+set -f
+cat lib/systemd/system/addax.service lib/systemd/system/addax-agent.service lib/systemd/system/addax-manager.service |
+    sed -n 's|^Exec[A-Za-z]*=/||p' >lines
+test "$(wc -l <lines)" = 5
+while read -r line; do eval "$line --help" >/dev/null; done <lines
+"#;
+
+#[test]
+fn the_package_has_what_its_units_start() {
+    let (folder, programs) =
+        (tempfile::tempdir().unwrap(), e2e::programs::program("addax").unwrap().with_file_name(""));
+    let output =
+        Command::new("sh").args(["-exc", CHECK, "-"]).arg(programs).arg(folder.path()).current_dir(ROOT).output();
+    let output = output.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
