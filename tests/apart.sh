@@ -1,12 +1,14 @@
 #!/bin/sh
-# Runs a command with a loopback network and a folder for temporary files of its own, so that several local clusters can run side by
-# side. Nothing can be downloaded in there. Where namespaces are not allowed it runs as it is, and clusters take turns.
+# Runs a command with its own loopback network and temporary directory, so that several local clusters can run concurrently.
+# Without permission to create a network namespace, it runs the command directly, and clusters take turns by a lock file.
 set -eu
 
 PATH="$PATH:/usr/sbin:/sbin"
 unshare --net ip link set lo up 2>/dev/null || exec "$@"
-# A short name: the paths of sockets are limited.
+# The name is short because socket paths are limited to 107 bytes.
 TMPDIR=$(mktemp -d "${TMPDIR:-/tmp}/a.XXXX")
-export TMPDIR
+# Tests return to this namespace to download what they cache.
+ADDAX_HOST_NETNS=${ADDAX_HOST_NETNS:-/proc/$$/ns/net}
+export TMPDIR ADDAX_HOST_NETNS
 trap 'rm -rf "$TMPDIR"' EXIT
 unshare --net sh -c 'ip link set lo up && exec "$@"' - "$@"

@@ -48,13 +48,16 @@ if [ -n "$missing" ]; then
 	# shellcheck disable=SC2086  # a list of words
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
 fi
-# Debian has no Helm. Without it the chart's tests say that they are skipped.
-if ! command -v helm >/dev/null && command -v micromamba >/dev/null; then
+# Debian has no Helm, and its kubectl is too old.
+from_conda() {
+	command -v "$1" >/dev/null && return
 	folder=$(mktemp -d)
-	{ micromamba create -q -y -p "$folder/helm" -c conda-forge kubernetes-helm=4.2 >/dev/null &&
-		install "$folder/helm/bin/helm" /usr/local/bin; } || echo "helm could not be installed" >&2
+	{ micromamba create -q -y -p "$folder/env" -c conda-forge "$2" >/dev/null && install "$folder/env/bin/$1" /usr/local/bin; } ||
+		echo "cannot install $1 with micromamba; install it yourself, or the tests that need it will fail" >&2
 	rm -r "$folder"
-fi
+}
+from_conda helm kubernetes-helm=4.2
+from_conda kubectl 'kubernetes-client>=1.31'
 # Unpacked, not installed: the package of older releases would start a server.
 if ! command -v promtool >/dev/null; then
 	folder=$(mktemp -d)

@@ -1,4 +1,4 @@
-//! Attacks on the NVMe/TCP target of an engine, for `tests/engine/attacks.rs` and `make bench-attack`.
+//! Attacks on the NVMe/TCP target of an engine, for `tests/engine/attacks.rs` and `make bench SUITE=attack`.
 //!
 //! An [`Attacker`] strikes once at a time, and fails when the target gives it what it must not. All it holds goes when it is dropped.
 

@@ -65,7 +65,9 @@ pub struct LocalCluster {
 /// # Errors
 /// When the lock cannot be made.
 pub fn turn() -> Result<File> {
-    let turn = File::create(std::env::temp_dir().join("addax-e2e.lock"))?;
+    let path = std::env::temp_dir().join("addax-e2e.lock");
+    // Another user may own the file, and read access is enough to lock it.
+    let turn = File::open(&path).or_else(|_| File::create(&path))?;
     turn.lock()?;
     Ok(turn)
 }
@@ -110,12 +112,12 @@ impl LocalCluster {
         Ok(Self { folder, nodes, port, up, doors: BTreeMap::new(), net: None, steps: None, _turn: turn })
     }
 
-    /// As [`Self::up`], with a network of its own; none, said loudly, where the machine does not allow that.
+    /// As [`Self::up`], with a network of its own. Needs root.
     ///
     /// # Errors
     /// As [`Self::up`], or when the network cannot be made.
-    pub fn apart(nodes: u32) -> Result<Option<Self>> {
-        let Some(net) = Net::new(nodes)? else { return Ok(None) };
+    pub fn apart(nodes: u32) -> Result<Self> {
+        let net = Net::new(nodes)?;
         let mut cluster = Self::plan(nodes, &[])?;
         cluster.lay_out()?;
         let hub = net.namespace(HUB);
@@ -143,7 +145,7 @@ impl LocalCluster {
         }
         places.iter().try_for_each(|node| cluster.start_node(node))?;
         cluster.up_again()?;
-        Ok(Some(cluster))
+        Ok(cluster)
     }
 
     /// Plans a cluster by addresses that are not those of this machine.

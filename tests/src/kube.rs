@@ -6,7 +6,6 @@
 //! kubeconfig may do everything. One that is started [as a cluster's](RealApi::start_strict) holds everybody else to their roles.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -50,18 +49,6 @@ const TOKEN: &str = "e2e";
 /// Most that an error shows of each log, in bytes.
 const LOG_TAIL: usize = 4000;
 
-/// Whether a real API server can be had, which takes the Go toolchain. If not, says on stderr that a test is skipped,
-/// also where the test harness captures what tests print.
-pub fn is_available() -> bool {
-    let found = Command::new("go").arg("version").output().is_ok_and(|o| o.status.success());
-    if !found {
-        let text = "SKIPPED: a test on a real kube-apiserver, because `go`, which builds it, is not installed";
-        // Who has closed stderr wants to read nothing.
-        let _ = writeln!(std::io::stderr(), "{text}");
-    }
-    found
-}
-
 /// The folder with `etcd`, `kube-apiserver` and `kube-controller-manager`, built if they are not there. The first build takes minutes.
 ///
 /// # Errors
@@ -92,7 +79,7 @@ pub fn programs() -> Result<PathBuf> {
             .env_remove("GOFLAGS")
             .stdin(Stdio::null())
             .output()
-            .context("cannot start go")?;
+            .context("cannot run go, which builds the real kube-apiserver; install Go 1.26 or newer")?;
         ensure!(output.status.success(), "go build failed:\n{}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     })

@@ -14,17 +14,12 @@ pub struct Kubectl {
 }
 
 impl Kubectl {
-    /// None when `kubectl` is not installed; says so on stderr, also where the test harness captures what tests print.
+    /// A client for the cluster of `kubeconfig`.
     ///
     /// # Errors
-    /// When there is no place for its cache.
-    pub fn find(kubeconfig: &Path) -> Result<Option<Self>> {
-        if !Command::new("kubectl").args(["version", "--client"]).output().is_ok_and(|o| o.status.success()) {
-            // Who has closed stderr wants to read nothing.
-            let _ = writeln!(std::io::stderr(), "SKIPPED: what `kubectl` has to do, because it is not installed");
-            return Ok(None);
-        }
-        Ok(Some(Self { kubeconfig: kubeconfig.to_owned(), home: tempfile::tempdir()? }))
+    /// When its cache directory cannot be created.
+    pub fn new(kubeconfig: &Path) -> Result<Self> {
+        Ok(Self { kubeconfig: kubeconfig.to_owned(), home: tempfile::tempdir()? })
     }
 
     /// Runs it with a manifest as its input and gives back what it printed.
@@ -60,7 +55,7 @@ impl Kubectl {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .context("start kubectl")?;
+            .context("cannot run kubectl, which this test needs; run `make setup`")?;
         // One that fails early does not read its input.
         let _ = child.stdin.take().context("no input")?.write_all(input.as_bytes());
         let output = child.wait_with_output()?;

@@ -15,11 +15,9 @@
 //! *Invariants.* Names carry this process's id. A helper process removes the namespaces when this process ends, however it
 //! ends, or when the value is dropped.
 //!
-//! *When things fail.* [`Net::new`] gives none, and says so loudly, where the machine does not let this user make network
-//! namespaces. Every other error names the command and what it printed.
+//! *When things fail.* Every error names the command and what it printed.
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -51,23 +49,21 @@ pub struct Net {
 }
 
 impl Net {
-    /// A network with places for so many nodes. None where that is not allowed.
+    /// A network with places for so many nodes.
     ///
     /// # Errors
-    /// When namespaces can be made, but not joined.
-    pub fn new(nodes: u32) -> Result<Option<Self>> {
+    /// When the namespaces cannot be created or connected, for example without root.
+    pub fn new(nodes: u32) -> Result<Self> {
         let prefix = format!("addax-e2e-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
         let mut places: Vec<String> = (1..=nodes).map(|number| format!("node-{number}")).collect();
         places.extend([HOST_PLACE, SHELF, HUB].map(str::to_owned));
         let remove = places.iter().map(|place| format!("ip netns delete {prefix}-{place}\n")).collect::<String>();
         let reaper = Reaper::start(&remove, &[])?;
         let net = Self { prefix, places, cuts: Mutex::default(), _reaper: reaper };
-        if let Err(error) = ip(&["netns", "add", &net.namespace(HUB)]) {
-            skipped(&format!("tests that cut the network, because no network namespace can be made: {error:#}"));
-            return Ok(None);
-        }
+        ip(&["netns", "add", &net.namespace(HUB)])
+            .context("cannot create a network namespace; this test needs root and iproute2")?;
         net.build()?;
-        Ok(Some(net))
+        Ok(net)
     }
 
     fn build(&self) -> Result<()> {
@@ -190,12 +186,6 @@ pub fn command_in(namespace: Option<&Path>, program: &Path) -> Command {
     command
 }
 
-/// Says past the capture of the test harness that something is not tested.
-pub fn skipped(what: &str) {
-    // Who has closed stderr wants to read nothing.
-    let _ = writeln!(std::io::stderr(), "SKIPPED: {what}");
-}
-
 /// Runs `ip`.
 ///
 /// # Errors
@@ -249,7 +239,7 @@ impl Drop for Reaper {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::io::{ErrorKind, Read};
+    use std::io::{ErrorKind, Read, Write};
     use std::net::{SocketAddr, TcpListener, TcpStream};
     use std::time::Duration;
 
@@ -257,8 +247,9 @@ mod tests {
     use crate::door::within;
 
     #[test]
+    #[ignore = "needs root"]
     fn what_is_cut_vanishes_silently_and_comes_when_the_cut_is_lifted() {
-        let Some(net) = Net::new(2).unwrap() else { return };
+        let net = Net::new(2).unwrap();
         let at = SocketAddr::from((address("node-2").unwrap(), 5000));
         let listener = within(&net.file("node-2"), || TcpListener::bind(at)).unwrap().unwrap();
         let mut one = within(&net.file("node-1"), || TcpStream::connect(at)).unwrap().unwrap();

@@ -20,7 +20,7 @@ pub fn program(name: &str) -> Result<PathBuf> {
     let time = |path: &PathBuf| path.metadata().and_then(|m| m.modified()).ok();
     match built.iter().filter(|p| p.exists()).max_by_key(|p| time(p)) {
         Some(path) => Ok(path.clone()),
-        None => bail!("{name} is not built: run `make build` first"),
+        None => bail!("{name} is not built: run `make programs` first"),
     }
 }
 

@@ -1,12 +1,11 @@
 //! A stock SPDK target as a process, to hold tests against: a test that passes here and not on Addax's engine
 //! has found a difference in the engine.
 //!
-//! `$SPDK_DIR` names a built SPDK tree; without it [`tree`] is none and callers skip. The target's whole set-up
+//! `$SPDK_DIR` names a built SPDK tree. The target's whole set-up
 //! is one configuration file, so it can be killed and started again as it was. Data lives in a file and survives
 //! that. Dropping a target kills it.
 
 use std::fs::{self, File};
-use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -28,15 +27,12 @@ const MEMORY_MIB: u32 = 512;
 
 const DISK_UUID: &str = "0f1c6e0e-63b2-4c0c-8f8b-3a7a2d7c9e55";
 
-/// The built SPDK tree to test against, if there is one. If not, says on stderr that a test is skipped, also where the
-/// test harness captures what tests print.
-pub fn tree() -> Option<PathBuf> {
-    let tree = std::env::var_os("SPDK_DIR").map(PathBuf::from);
-    if tree.is_none() {
-        // Who has closed stderr wants to read nothing.
-        let _ = writeln!(std::io::stderr(), "SKIPPED: a test against a stock SPDK, because SPDK_DIR is not set");
-    }
-    tree
+/// The built SPDK tree that `SPDK_DIR` names.
+///
+/// # Panics
+/// When `SPDK_DIR` is not set.
+pub fn tree() -> PathBuf {
+    std::env::var_os("SPDK_DIR").expect("this test needs SPDK_DIR to name a built SPDK tree").into()
 }
 
 /// A port of 127.0.0.1 that is free now.

@@ -10,7 +10,7 @@ const POOL: PoolId = PoolId { node: 0, page_size: PageSize::MIB_2 };
 const PAGES: u64 = 24;
 
 #[test]
-#[ignore = "changes the hugepage pool of the host"]
+#[ignore = "needs root and changes the host's hugepage pool"]
 fn reserved_pages_back_a_pool_and_are_given_back() {
     let dir = tempfile::tempdir().unwrap();
     let ledger = dir.path().join("ledger.json");

@@ -3,7 +3,7 @@
 //! *What it is.* Two engines (each dies and starts anew), three replicas, one arbiter, one block of data; writes are
 //! increasing numbers. The simulator (`engine-sim`) runs the product's code in many histories; this model writes the
 //! rules down once more, by hand and small, and looks at *all* histories. `cargo test` does so for the quick
-//! [`SCENARIOS`] and shows for each planted [`Bug`] that it is found; `make model` does all.
+//! [`SCENARIOS`] and shows for each planted [`Bug`] that it is found; `make sim SIM=model` does all.
 //!
 //! *Which step stands for which rule.*
 //!

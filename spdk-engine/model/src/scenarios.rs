@@ -1,4 +1,4 @@
-//! Named bounds: what `cargo test` looks at, and what `make model` does on top.
+//! Named bounds: what `cargo test` looks at, and what `make sim SIM=model` does on top.
 //!
 //! *How they are chosen.* The number of states grows by about ten with every engine, swap or write more. So instead of
 //! one large check there are several, each wide in one direction: connections that break, a leave, a whole rebuild,

@@ -1,4 +1,4 @@
-//! `make bench-attach`: on an idle local cluster of three nodes, how long from a volume's declaration until a host has written to
+//! `make bench SUITE=attach_times`: on an idle local cluster of three nodes, how long from a volume's declaration until a host has written to
 //! it, and from the loss of its node until a host has written to it on another one. Kept in `target/bench/attach.md`.
 
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! `make bench-attack`: the share of its I/O that a host keeps under each attack. Kept in `target/bench/attack.md`.
+//! `make bench SUITE=attack`: the share of its I/O that a host keeps under each attack. Kept in `target/bench/attack.md`.
 //!
 //! One load runs throughout; spans without and with the attacker alternate, and each of the latter is set against its two neighbours.
 //! The attacker runs on the same machine, so what it costs itself counts against the engine too.

@@ -1,4 +1,4 @@
-//! `make bench-node-loss`: a node of a cluster with many volumes dies (see `e2e::node_loss`). `LOSS_VOLUMES` says how many, 1000
+//! `make bench SUITE=node_loss`: a node of a cluster with many volumes dies (see `e2e::node_loss`). `LOSS_VOLUMES` says how many, 1000
 //! unless given. What was seen is printed and kept in `target/bench/node-loss.md`.
 
 use std::path::PathBuf;

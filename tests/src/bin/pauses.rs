@@ -1,4 +1,4 @@
-//! `make bench-pause`: measures pauses of I/O (see `e2e::pauses`), prints them, and keeps them in `target/bench/pauses.md`.
+//! `make bench SUITE=pauses`: measures pauses of I/O (see `e2e::pauses`), prints them, and keeps them in `target/bench/pauses.md`.
 //! `PAUSE_RUNS` says how often each is measured, 3 times unless given; `PAUSE_SNAPSHOTS=50` measures so many snapshots alone.
 
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! `make bench-qos`: what a host gets over ten seconds, beside the limit. Kept in `target/bench/qos.md`.
+//! `make bench SUITE=qos`: what a host gets over ten seconds, beside the limit. Kept in `target/bench/qos.md`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `make bench-rebuild`: measures what rebuilds cost and how fast they are (see `e2e::rebuilds`), prints it, and keeps it in
+//! `make bench SUITE=rebuilds`: measures what rebuilds cost and how fast they are (see `e2e::rebuilds`), prints it, and keeps it in
 //! `target/bench/rebuilds.md`. `REBUILD_RUNS` says how often each is measured, 3 times unless given.
 
 use std::path::PathBuf;

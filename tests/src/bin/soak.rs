@@ -25,9 +25,7 @@ fn main() -> Result<()> {
     };
     match run(&config) {
         Ok(outcome) => {
-            if let Some(outcome) = outcome {
-                println!("{}", outcome.report());
-            }
+            println!("{}", outcome.report());
             Ok(())
         }
         // The logs of the cluster are printed; a backtrace of this program says nothing.

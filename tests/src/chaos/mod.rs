@@ -97,20 +97,20 @@ impl Outcome {
     }
 }
 
-/// Runs a soak. None, said loudly, where networks cannot be made.
+/// Runs a soak. Needs root.
 ///
 /// # Errors
 /// Whatever is not as it must be, with the seed.
-pub fn run(config: &Config) -> Result<Option<Outcome>> {
+pub fn run(config: &Config) -> Result<Outcome> {
     println!("seed {}: {} volumes of {} MiB, rounds of {:?}", config.seed, config.volumes, config.mib, config.round);
-    let Some(cluster) = LocalCluster::apart(NODES)? else { return Ok(None) };
+    let cluster = LocalCluster::apart(NODES)?;
     let mut soak = Soak::begin(config, &cluster)?;
     let done = soak.rounds().and_then(|()| soak.finish());
     if done.is_err() {
         eprintln!("{}", cluster.logs());
     }
     done.with_context(|| format!("seed {}, round {}", config.seed, soak.outcome.rounds))?;
-    Ok(Some(soak.outcome))
+    Ok(soak.outcome)
 }
 
 /// A volume with its host.

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
+use nix::sched::{CloneFlags, setns};
 
 use super::{cpio, kernel};
 
@@ -81,7 +82,7 @@ pub fn cache_dir() -> Result<PathBuf> {
 ///
 /// # Errors
 /// Those of `build`, and of the file system.
-pub fn cached(name: &str, build: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+pub fn cached(name: &str, build: impl FnOnce(&Path) -> Result<()> + Send) -> Result<PathBuf> {
     let dir = cache_dir()?;
     let entry = dir.join(name);
     let lock = File::create(dir.join(format!("{name}.lock")))?;
@@ -91,9 +92,20 @@ pub fn cached(name: &str, build: impl FnOnce(&Path) -> Result<()>) -> Result<Pat
     }
     let partial = dir.join(format!("{name}.partial"));
     remove(&partial)?;
-    build(&partial).with_context(|| format!("cannot make cache entry {name}"))?;
+    on_host_network(|| build(&partial)).with_context(|| format!("cannot make cache entry {name}"))?;
     fs::rename(&partial, &entry).with_context(|| format!("cannot rename {} into place", partial.display()))?;
     Ok(entry)
+}
+
+/// Runs `download` in the network namespace that `tests/apart.sh` was started in, because a test's own has only loopback.
+fn on_host_network(download: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+    let Some(namespace) = std::env::var_os("ADDAX_HOST_NETNS") else { return download() };
+    // A network namespace belongs to a thread and to the processes that the thread starts.
+    let enter = || {
+        setns(File::open(namespace)?, CloneFlags::CLONE_NEWNET).context("cannot enter the host's network namespace")?;
+        download()
+    };
+    std::thread::scope(|scope| scope.spawn(enter).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// The image with `extra_tools` (host program names) beside the usual ones.

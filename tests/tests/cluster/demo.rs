@@ -31,8 +31,9 @@ fn the_demo_passes_and_says_so() {
 
 /// The same life of a volume with a stock data plane under one replica: nothing is lost.
 #[test]
+#[ignore = "needs SPDK_DIR"]
 fn the_demo_passes_with_a_stock_node_for_a_replica() {
-    let Some(tree) = spdk::tree() else { return };
+    let tree = spdk::tree();
     let choice = format!("node-3={}", tree.join("build/bin/spdk_tgt").display());
     let text = demo(&["--size", "256MiB", "--write", "256MiB", "--data-plane", &choice]);
     assert!(text.contains("node-3 runs a stock data plane") && !text.contains(BEST_EFFORT), "{text}");
@@ -40,8 +41,9 @@ fn the_demo_passes_with_a_stock_node_for_a_replica() {
 
 /// And with stock data planes everywhere: the volume's status says what is lost.
 #[test]
+#[ignore = "needs SPDK_DIR"]
 fn the_demo_passes_with_stock_data_planes_on_all_nodes() {
-    let Some(tree) = spdk::tree() else { return };
+    let tree = spdk::tree();
     let choice = tree.join("build/bin/spdk_tgt").display().to_string();
     let text = demo(&["--size", "128MiB", "--write", "128MiB", "--data-plane", &choice]);
     for node in ["node-1", "node-2", "node-3"] {

@@ -277,7 +277,7 @@ fn a_remote_namespace_is_a_disk() {
 #[test]
 fn the_node_object_does_what_the_verbs_do() {
     let cluster = LocalCluster::up(1).unwrap();
-    let Some(kubectl) = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap() else { return };
+    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     let path = cluster.dir().join("more");
     let patch = |spec: String| format!(r#"{{"spec":{{"disks":{{"more":{spec}}}}}}}"#);
     let args = |text: &str| -> Vec<String> {
@@ -319,7 +319,7 @@ fn the_node_object_does_what_the_verbs_do() {
 #[test]
 fn a_full_disk_fails_writes_and_no_replica() {
     let cluster = LocalCluster::up_with(2, &["--disk-size", "192MiB"]).unwrap();
-    let Some(kubectl) = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap() else { return };
+    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     for (setting, value) in
         [("storage-over-provisioning-percentage", "400"), ("storage-minimal-available-percentage", "0")]
     {

@@ -24,7 +24,7 @@ fn line<'a>(table: &'a str, name: &str) -> Vec<&'a str> {
 #[test]
 fn kubectl_declares_waits_looks_and_removes() {
     let cluster = LocalCluster::up(3).unwrap();
-    let Some(kubectl) = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap() else { return };
+    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     cluster.create("served", 64).unwrap();
     cluster.attach("served", "node-2", 60).unwrap();
 

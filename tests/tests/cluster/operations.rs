@@ -92,10 +92,9 @@ fn a_support_bundle_holds_what_answers_and_no_secret() {
     cluster.attach("data", "node-1", 60).unwrap();
     let key = json!({"name": "k", "cipher": "AES_XTS", "key": KEY, "key2": KEY.replace('0', "1")});
     cluster.rpc("node-1", "accel_crypto_key_create", key).unwrap();
-    if let Some(kubectl) = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap() {
-        kubectl.run(&["create", "secret", "generic", KEY, "--from-literal=k=v"], "").unwrap();
-        kubectl.run(&["annotate", "volume", "data", &format!("note={KEY}")], "").unwrap();
-    }
+    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
+    kubectl.run(&["create", "secret", "generic", KEY, "--from-literal=k=v"], "").unwrap();
+    kubectl.run(&["annotate", "volume", "data", &format!("note={KEY}")], "").unwrap();
     cluster.kill_node("node-3").unwrap();
     let (missing, text) = bundle(&cluster, "up.tar.gz");
     assert_eq!(missing, ["data-planes/node-3"]);

@@ -2,7 +2,8 @@
 //! with real managers and modelled agents (`control/sim`).
 //!
 //! A server takes long to start, so scenarios of each take turns on one cluster, which is [tidied](Cluster::tidy) after each and
-//! made anew after a failure. The two servers work side by side. `RUST_LOG=addax_manager=debug` shows what managers do.
+//! made anew after a failure. The scenarios on the real server need Go, so they are
+//! ignored by default and belong to the `kubernetes` tier. `RUST_LOG=addax_manager=debug` shows what managers do.
 #![allow(clippy::unwrap_used)]
 
 /// Lists the scenarios of a module; one that is not listed is dead code.
@@ -48,7 +49,7 @@ fn run(is_real: bool, scenario: fn(&mut Cluster)) {
 
 fn main() -> ExitCode {
     tracing_subscriber::fmt().with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "off".to_owned())).init();
-    let (mut trials, has_real) = (Vec::new(), e2e::kube::is_available());
+    let mut trials = Vec::new();
     for (name, scenario) in
         [volumes::ALL, placement::ALL, losses::ALL, snapshots::ALL, managers::ALL, upkeep::ALL, kubernetes::ALL]
             .concat()
@@ -58,9 +59,7 @@ fn main() -> ExitCode {
                 run(is_real, scenario);
                 Ok(())
             };
-            trials.push(
-                Trial::test(name.replacen("controllers", server, 1), test).with_ignored_flag(is_real && !has_real),
-            );
+            trials.push(Trial::test(name.replacen("controllers", server, 1), test).with_ignored_flag(is_real));
         }
     }
     let conclusion = libtest_mimic::run(&Arguments { test_threads: Some(4), ..Arguments::from_args() }, trials);

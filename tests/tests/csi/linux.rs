@@ -130,7 +130,7 @@ impl<'a> Linux<'a> {
 }
 
 #[test]
-#[ignore = "boots a guest: make csi-sanity"]
+#[ignore = "needs QEMU for the CSI node plugin"]
 fn sanity_passes() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
@@ -148,7 +148,7 @@ fn sanity_passes() {
 }
 
 #[test]
-#[ignore = "boots a guest: make csi-guest"]
+#[ignore = "needs QEMU for the CSI node plugin"]
 fn each_file_system_is_frozen_restored_cloned_and_grown() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
@@ -215,7 +215,7 @@ fn each_file_system_is_frozen_restored_cloned_and_grown() {
 }
 
 #[test]
-#[ignore = "boots a guest: make csi-guest"]
+#[ignore = "needs QEMU for the CSI node plugin"]
 fn encryption_hides_data_from_all_disks_refuses_a_wrong_key_and_takes_a_new_one() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
@@ -250,7 +250,7 @@ fn encryption_hides_data_from_all_disks_refuses_a_wrong_key_and_takes_a_new_one(
 }
 
 #[test]
-#[ignore = "boots a guest: make csi-guest"]
+#[ignore = "needs QEMU for the CSI node plugin"]
 fn a_plugin_that_is_killed_at_every_fault_point_converges() {
     type Call = fn(&Kubelet<'_>, &Claim) -> Result<(), Status>;
     let of = Orchestrator::start();
@@ -294,7 +294,7 @@ fn a_plugin_that_is_killed_at_every_fault_point_converges() {
 }
 
 #[test]
-#[ignore = "boots a guest: make csi-guest"]
+#[ignore = "needs QEMU for the CSI node plugin"]
 fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
@@ -336,7 +336,7 @@ fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
 }
 
 #[test]
-#[ignore = "boots a guest: make csi-guest"]
+#[ignore = "needs QEMU for the CSI node plugin"]
 fn without_nvme_tcp_ublk_is_chosen_and_without_that_nbd() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use anyhow::Context;
 use e2e::guest::image::cached;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -19,7 +20,12 @@ pub fn program() -> PathBuf {
         go.args(["build", "-mod=readonly", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o"])
             .arg(file)
             .arg("tool");
-        let output = go.current_dir(&module).env("CGO_ENABLED", "0").env_remove("GOFLAGS").output()?;
+        let output = go
+            .current_dir(&module)
+            .env("CGO_ENABLED", "0")
+            .env_remove("GOFLAGS")
+            .output()
+            .context("cannot run go, which builds csi-sanity; install Go 1.26 or newer")?;
         anyhow::ensure!(output.status.success(), "go build failed:\n{}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     };

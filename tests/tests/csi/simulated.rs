@@ -41,10 +41,8 @@ fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, A
 }
 
 #[test]
+#[ignore = "needs Go"]
 fn sanity_passes() {
-    if !e2e::kube::is_available() {
-        return;
-    }
     let (program, of) = (sanity::program(), Orchestrator::start());
     plugin(&of, "node-1", "node");
     let run =

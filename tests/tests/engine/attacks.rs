@@ -1,4 +1,4 @@
-//! Every attack is refused or bounded, leaves nothing behind, and lets a host do its I/O meanwhile. How much of it: `make bench-attack`.
+//! Every attack is refused or bounded, leaves nothing behind, and lets a host do its I/O meanwhile. How much of it: `make bench SUITE=attack`.
 
 use std::time::{Duration, Instant};
 

@@ -24,20 +24,29 @@ fn run(part: &str, socket: &Path, folder: &Path) -> Value {
     serde_json::from_str(&printed).unwrap_or_else(|e| panic!("{e}: {printed}"))
 }
 
-#[test]
-fn the_lvol_family_answers_as_spdk_does() {
+/// The engine's responses on new disks, and after it has reopened them.
+fn engine_responses() -> [Value; 2] {
     let mut engine = Engine::start(&["-m", "0x3"]).unwrap();
     disks(engine.folder());
-    let ours = [run("calls", &engine.socket(), engine.folder())];
+    let calls = run("calls", &engine.socket(), engine.folder());
     assert!(engine.terminate().unwrap(), "{}", engine.log());
     engine.restart().unwrap();
     let reopened = run("reopened", &engine.socket(), engine.folder());
     // A kill is a crash: the next start recovers.
     engine.restart().unwrap();
     assert_eq!(run("reopened", &engine.socket(), engine.folder()), reopened);
-    let ours = [ours[0].clone(), reopened];
+    [calls, reopened]
+}
 
-    let Some(tree) = spdk::tree() else { return };
+#[test]
+fn the_lvol_family_responds_the_same_after_a_restart_and_a_crash() {
+    engine_responses();
+}
+
+#[test]
+#[ignore = "needs SPDK_DIR"]
+fn the_lvol_family_answers_as_spdk_does() {
+    let (tree, ours) = (spdk::tree(), engine_responses());
     let folder = tempfile::tempdir().unwrap();
     disks(folder.path());
     let mut target = Target::start(&tree, folder.path());

@@ -36,11 +36,22 @@ fn run(part: &str, socket: &Path, folder: &Path, order: &str) -> Vec<Value> {
 }
 
 #[test]
+fn the_families_respond_and_arrays_are_found_after_a_restart() {
+    run_all_parts(None);
+}
+
+#[test]
+#[ignore = "needs SPDK_DIR"]
 fn the_families_answer_as_spdk_does_and_arrays_are_found_by_either() {
+    run_all_parts(Some(spdk::tree()));
+}
+
+/// Runs the script against the engine and, if `tree` is given, compares the responses with those of upstream SPDK.
+fn run_all_parts(tree: Option<PathBuf>) {
     let mut engine = Engine::start(&["-m", "0x1"]).unwrap();
     let ours = engine.folder().to_owned();
     disks(&ours);
-    let stock = spdk::tree().map(|tree| (tree, tempfile::tempdir().unwrap()));
+    let stock = tree.map(|tree| (tree, tempfile::tempdir().unwrap()));
     let mut compare = |part: &str, order: &str, swapped: bool| {
         let theirs = stock.as_ref().map_or(&*ours, |(_, folder)| folder.path());
         let (our_disks, their_disks) = if swapped { (theirs, &*ours) } else { (&*ours, theirs) };
@@ -65,8 +76,9 @@ fn the_families_answer_as_spdk_does_and_arrays_are_found_by_either() {
 }
 
 #[test]
+#[ignore = "needs SPDK_DIR"]
 fn a_mirrored_volume_moves_between_spdk_and_the_engine() {
-    let Some(tree) = spdk::tree() else { return };
+    let tree = spdk::tree();
     let folder = tempfile::tempdir().unwrap();
     disks(folder.path());
     let make = json!({"name": "R", "raid_level": "raid1", "base_bdevs": ["d0", "d1"], "superblock": true});
@@ -115,34 +127,32 @@ fn a_mirrored_volume_moves_between_spdk_and_the_engine() {
 }
 
 #[test]
+#[ignore = "needs SPDK_DIR with crypto"]
 fn an_encrypted_disk_is_read_by_spdk_and_the_engine_alike() {
-    let Some(tree) = spdk::tree() else { return };
+    let tree = spdk::tree();
     let folder = tempfile::tempdir().unwrap();
     let keys =
         [("00112233445566778899aabbccddeeff", "ffeeddccbbaa99887766554433221100", 1), ("0f1e2d3c", "a5b4c3d2", 8)];
     for (key, key2, times) in keys {
         disks(folder.path());
-        let open = |plane: Plane| -> Option<Plane> {
+        let open = |plane: Plane| {
             plane.disks(&["d0"]);
-            if !plane.has("bdev_crypto_create") {
-                eprintln!("SKIPPED: the SPDK in SPDK_DIR is built without crypto");
-                return None;
-            }
+            assert!(plane.has("bdev_crypto_create"), "this test needs an SPDK that was configured with --with-crypto");
             let params =
                 json!({"cipher": "AES_XTS", "key": key.repeat(times), "key2": key2.repeat(times), "name": "k"});
             plane.rpc("accel_crypto_key_create", params);
             plane.rpc("bdev_crypto_create", json!({"base_bdev_name": "d0", "name": "C", "key_name": "k"}));
             plane.export("C");
-            Some(plane)
+            plane
         };
-        let Some(plane) = open(Plane::stock(&tree, folder.path())) else { return };
+        let plane = open(Plane::stock(&tree, folder.path()));
         plane.verify("write", "crypto.wlog");
         plane.end();
-        let plane = open(Plane::ours(folder.path())).unwrap();
+        let plane = open(Plane::ours(folder.path()));
         plane.verify("check", "crypto.wlog");
         plane.verify("write", "crypto.wlog");
         plane.end();
-        let plane = open(Plane::stock(&tree, folder.path())).unwrap();
+        let plane = open(Plane::stock(&tree, folder.path()));
         plane.verify("check", "crypto.wlog");
         plane.end();
         fs::remove_file(folder.path().join("crypto.wlog")).unwrap();

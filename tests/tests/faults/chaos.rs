@@ -11,8 +11,7 @@ fn volumes_come_through_chaos() {
     let seed = Random::seeded().seed();
     let config =
         Config { seed, volumes: 3, mib: 32, rate: 100, round: Duration::from_secs(40), time: Duration::from_secs(60) };
-    if let Some(outcome) = run(&config).unwrap() {
-        println!("{}", outcome.report());
-        assert!(outcome.ios > 0 && outcome.rounds >= 2, "{outcome:?}");
-    }
+    let outcome = run(&config).unwrap();
+    println!("{}", outcome.report());
+    assert!(outcome.ios > 0 && outcome.rounds >= 2, "{outcome:?}");
 }

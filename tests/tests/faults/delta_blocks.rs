@@ -3,7 +3,7 @@
 //!
 //! Both replicas are thin logical volumes on files. Bytes are counted by the mirror itself: blocks that it wrote to the
 //! replica that was away, and hashes that came from there; the source is beside the engine. `ADDAX_DELTA_MIB` is the size of
-//! the volume (`make delta` takes 10 GiB); 1/160 of it changes while the replica is away, which is for
+//! the volume; 1/160 of it changes while the replica is away, which is for
 //! `ADDAX_DELTA_AWAY_SECONDS` at least.
 
 use std::collections::BTreeSet;

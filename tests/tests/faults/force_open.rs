@@ -145,12 +145,11 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     }
     check(&served, &old, "0");
     check(&served, &new, "32M");
-    if let Some(kubectl) = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap() {
-        let events = kubectl.run(&["get", "events", "-n", "addax-system", "-o", "json"], "").unwrap();
-        assert!(events.contains("ForcedOpen") && events.contains("RecoveryRefused"), "{events}");
-        // Deleting the object purges nothing.
-        kubectl.run(&["delete", "replicas.addax.io", &second, "-n", "addax-system", "--wait=false"], "").unwrap();
-    }
+    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
+    let events = kubectl.run(&["get", "events", "-n", "addax-system", "-o", "json"], "").unwrap();
+    assert!(events.contains("ForcedOpen") && events.contains("RecoveryRefused"), "{events}");
+    // Deleting the object purges nothing.
+    kubectl.run(&["delete", "replicas.addax.io", &second, "-n", "addax-system", "--wait=false"], "").unwrap();
     let purge = ["volume", "purge-discarded", "forced", "--replica"];
     let member = refused(&cluster, &[&purge[..], &[&stale, "--yes-i-lose-data", "forced"]].concat());
     assert!(member.contains("set aside") && member.contains(&first), "{member}");
@@ -167,7 +166,7 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
 fn a_volume_without_its_record_is_held_and_recovered_from_its_copies() {
     let cluster = LocalCluster::up(3).unwrap();
     let timeline = Timeline(Instant::now());
-    let Some(kubectl) = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap() else { return };
+    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     cluster.create("bare", 64).unwrap();
     let target = cluster.attach("bare", "node-1", 60).unwrap();
     cluster.wait_healthy("bare", 3).unwrap();
@@ -264,7 +263,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     // Only the copy that missed it is there.
     cluster.start("apiserver", None).unwrap();
     cluster.wait_api().unwrap();
-    let Some(kubectl) = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap() else { return };
+    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     let patch = r#"{"spec":{"value":"1"}}"#;
     let setting =
         ["patch", "settings.addax.io", "recovery-generation", "-n", "addax-system", "--type=merge", "-p", patch];

@@ -2,7 +2,7 @@
 //! them: a volume holds one state or the other in the end, and all copies are equal (rule 19).
 //!
 //! Each verb runs once undisturbed, which lists its [steps](e2e::steps). Then it runs again for each step and each of three deaths right
-//! before it: of the volume's engine, of a replica's data plane, of the agent that takes the step. `ADDAX_DEATHS_FROM=1` (`make deaths`) runs
+//! before it: of the volume's engine, of a replica's data plane, of the agent that takes the step. `ADDAX_DEATHS_FROM=1` runs
 //! all these cases, from that one on; without it [`SHARE`] of each verb run.
 //!
 //! The load generator keeps a log of what a volume holds; copies of it say what may be there.

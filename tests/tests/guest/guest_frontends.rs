@@ -441,7 +441,7 @@ fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
 }
 
 #[test]
-#[ignore = "needs a later kernel, and programs that are fast enough for a whole node under emulation; make guest-latest"]
+#[ignore = "needs the latest kernel"]
 fn a_volume_is_a_ublk_disk_that_grows_and_outlives_its_engine() {
     let folder = tempfile::tempdir().unwrap();
     let strip = ["addax", "addax-engine"].map(|name| format!("strip -o {name} {}", program(name).unwrap().display()));

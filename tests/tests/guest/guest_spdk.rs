@@ -1,5 +1,4 @@
 //! The guest's scenarios against a stock SPDK target: the yardstick for the same scenarios on Addax's engine.
-//! Skipped unless `$SPDK_DIR` names a built SPDK tree.
 
 use std::time::Duration;
 
@@ -13,8 +12,9 @@ const NQN: &str = "nqn.2026-11.io.addax:volume:guest";
 const OUTAGE: Duration = Duration::from_secs(3);
 
 #[test]
+#[ignore = "needs SPDK_DIR"]
 fn linux_uses_a_stock_target_and_outlives_its_crash() {
-    let Some(tree) = spdk::tree() else { return };
+    let tree = spdk::tree();
     let mut target = SpdkTarget::start(&tree, NQN, scenario::VOLUME_MIB_MIN).unwrap();
     let port = target.port();
     let guest = Guest::boot(scenario::config().unwrap()).unwrap();

@@ -79,7 +79,7 @@ fn right_wrong_and_rotated_keys_with_both_identities() {
 }
 
 #[test]
-#[ignore = "needs a later kernel; make guest-latest"]
+#[ignore = "needs the latest kernel"]
 fn a_proof_generates_the_key_again_after_a_reset_and_a_rotation() {
     let guest = boot();
     let (engine, port) = (Engine::start(&["-m", "0x1"]).unwrap(), free_port().unwrap());

@@ -1,10 +1,10 @@
 //! A cluster of one real node: API server, controllers, scheduler and snapshot controller here; kubelet, containerd and every pod of
-//! the chart in the guest. It runs the script `$ADDAX_KUBELET_RUN` against that cluster, then removes Addax. `make kubelet`.
+//! the chart in the guest. It runs the script `$ADDAX_KUBELET_RUN` against that cluster, then removes Addax.
 //!
 //! All of it has a network of its own, with a tap device to the guest, so nothing in there asks who calls. The script finds
 //! `$KUBECONFIG`, `$SIDECARS` (what was built of `tests/sidecars`), the programs in its `$PATH`, and a shell of the node at port 23.
 //!
-//! Skipped unless `$CSI_PROGRAMS` names a folder with what cannot be had as a Go module: the programs `csi-attacher`,
+//! `$CSI_PROGRAMS` must name a directory with what cannot be had as a Go module: the programs `csi-attacher`,
 //! `csi-snapshot-metadata` and `snapshot-metadata-lister`, and `cbt.storage.k8s.io_snapshotmetadataservices.yaml`.
 
 use std::path::Path;
@@ -30,13 +30,12 @@ fn shell(script: &str, variables: &[(&str, &Path)]) -> bool {
 }
 
 #[test]
-#[ignore = "builds the sidecars, and takes a quarter of an hour under emulation"]
+#[ignore = "needs CSI_PROGRAMS"]
 fn the_chart_serves_pods_on_a_real_kubelet() {
-    if std::env::var_os("CSI_PROGRAMS").is_none() {
-        return eprintln!(
-            "SKIPPED: CSI_PROGRAMS names no folder with external-attacher and external-snapshot-metadata"
-        );
-    }
+    assert!(
+        std::env::var_os("CSI_PROGRAMS").is_some(),
+        "this test needs CSI_PROGRAMS to name a directory with external-attacher and external-snapshot-metadata"
+    );
     let (cache, folder) = (image::cache_dir().unwrap(), tempfile::tempdir().unwrap());
     let (initrd, sidecars) = (image::build(&[]).unwrap().initrd, cache.join("sidecars"));
     let places = [("CACHE", cache.as_path()), ("SIDECARS", &sidecars), ("INITRD", &initrd), ("WORK", folder.path())];

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use e2e::engine::Engine;
-use e2e::helm::{self, ROOT, helm};
+use e2e::helm::{ROOT, helm};
 use serde_json::Value;
 
 fn holds(file: &str, made: &str) {
@@ -181,9 +181,6 @@ fn calls() {
 
 #[test]
 fn manifests() {
-    if !helm::is_available() {
-        return;
-    }
     let made = helm(None, "template addax ./deploy --set csi.snapshots=true").unwrap();
     // Releases of Helm differ in these.
     let lines = made.lines().map(str::trim_end).filter(|line| !line.is_empty());

@@ -198,7 +198,7 @@ fn check_image(disk: &Disk) -> Result<()> {
 
 #[test]
 fn programs_go_on_on_the_other_data_plane_and_back() {
-    let Some(tree) = tree() else { return };
+    let tree = tree();
     for seed in seeds() {
         let mut run = Run::new(&tree, seed).unwrap();
         let ops = program::generate(seed, run.shape);

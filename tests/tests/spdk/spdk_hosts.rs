@@ -1,5 +1,5 @@
 //! SPDK's hosts make the same of Addax's target as of SPDK's own: each tool runs against both, set up by the same calls, and what it
-//! reports is compared. Skipped unless `$SPDK_DIR` names a built SPDK tree. `discover` and `arbitration` cannot do without hugepages.
+//! reports is compared. `discover` and `arbitration` cannot do without hugepages.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -57,15 +57,10 @@ impl Tool {
         self.text()
     }
 
-    /// Waits for a line; false when the tool has ended for lack of hugepages.
-    fn reaches(&mut self, line: &str) -> bool {
+    /// Waits for a line of a tool that needs hugepages.
+    fn reaches(&mut self, line: &str) {
         until(line, || self.has_ended() || self.text().contains(line));
-        if self.text().contains(line) {
-            return true;
-        }
-        assert!(self.text().to_lowercase().contains("hugepage"), "{}", self.text());
-        let _ = writeln!(std::io::stderr(), "SKIPPED: a tool of SPDK, because there are no hugepages");
-        false
+        assert!(self.text().contains(line), "the tool needs hugepages, and did not print {line:?}:\n{}", self.text());
     }
 }
 
@@ -155,12 +150,10 @@ impl Target<'_> {
     /// The log at first, and after a referral was added.
     fn discover(&self) -> Vec<String> {
         let mut tool = self.tool("spdk_nvme_discover", nvme_wire::DISCOVERY_NQN, "");
-        if !tool.reaches("Discovery Log Entry 1") {
-            return Vec::new();
-        }
+        tool.reaches("Discovery Log Entry 1");
         let address = json!({"trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.9", "trsvcid": "8009"});
         self.rpc("nvmf_discovery_add_referral", json!({"address": address}));
-        assert!(tool.reaches("127.0.0.9"));
+        tool.reaches("127.0.0.9");
         kill(Pid::from_raw(i32::try_from(tool.child.id()).unwrap()), Signal::SIGTERM).unwrap();
         self.lines(&tool.finish())
     }
@@ -207,9 +200,7 @@ impl Target<'_> {
 
     fn arbitration(&self) -> Vec<String> {
         let mut tool = self.tool("arbitration", NQN, "-d 256 -t 1 -c 0x3");
-        if !tool.reaches("IO/s") {
-            return Vec::new();
-        }
+        tool.reaches("IO/s");
         let lines = self.lines(&tool.finish());
         assert!(!lines.iter().any(|line| line.contains(": 0.00 IO/s")), "{lines:#?}");
         let mut lines: Vec<_> = lines
@@ -281,28 +272,40 @@ impl Target<'_> {
     }
 }
 
-fn reports(tree: &Path, socket: PathBuf) -> BTreeMap<&'static str, Vec<String>> {
-    let target = Target { tree, socket, ports: [free_port().unwrap(), free_port().unwrap()] };
-    target.serve();
-    BTreeMap::from([
-        ("identify", target.identify()),
-        ("discover", target.discover()),
-        ("perf", target.perf()),
-        ("abort", target.abort()),
-        ("reconnect", target.reconnect()),
-        ("arbitration", target.arbitration()),
-        ("bdevperf", target.bdevperf()),
-    ])
-}
+/// The output of each tool, by the tool's name.
+type Reports = BTreeMap<&'static str, Vec<String>>;
 
 #[test]
 fn spdks_tools_find_the_same_at_both_targets() {
-    let Some(tree) = spdk::tree() else { return };
+    compare(|target| {
+        BTreeMap::from([
+            ("identify", target.identify()),
+            ("perf", target.perf()),
+            ("abort", target.abort()),
+            ("reconnect", target.reconnect()),
+            ("bdevperf", target.bdevperf()),
+        ])
+    });
+}
+
+#[test]
+#[ignore = "needs SPDK_DIR and hugepages"]
+fn discover_and_arbitration_report_the_same_for_both_targets() {
+    compare(|target| BTreeMap::from([("discover", target.discover()), ("arbitration", target.arbitration())]));
+}
+
+fn compare(run_tools: fn(&Target) -> Reports) {
+    let tree = spdk::tree();
+    let reports = |socket| {
+        let target = Target { tree: &tree, socket, ports: [free_port().unwrap(), free_port().unwrap()] };
+        target.serve();
+        run_tools(&target)
+    };
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
-    let ours = reports(&tree, engine.socket());
+    let ours = reports(engine.socket());
     let stock = BareTarget::start(&tree).unwrap();
     let mut differences = Vec::new();
-    for (tool, theirs) in reports(&tree, stock.socket()) {
+    for (tool, theirs) in reports(stock.socket()) {
         println!("{tool}: {} lines compared", theirs.len());
         for (whose, one, other) in [("Addax", &ours[tool], &theirs), ("SPDK", &theirs, &ours[tool])] {
             differences

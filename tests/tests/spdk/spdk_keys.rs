@@ -1,4 +1,4 @@
-//! TLS and DH-HMAC-CHAP with a stock SPDK, both ways at once. Skipped unless `$SPDK_DIR` names a built SPDK tree.
+//! TLS and DH-HMAC-CHAP with a stock SPDK, both ways at once.
 //!
 //! Data goes from an NBD client to the engine's initiator, to SPDK's target, to SPDK's initiator, to the engine's target and to a file.
 
@@ -111,7 +111,7 @@ impl Pair {
 
 #[test]
 fn every_key_hash_and_group_works_both_ways_and_wrong_keys_do_not() {
-    let Some(tree) = spdk::tree() else { return };
+    let tree = spdk::tree();
     let pair = Pair { engine: Engine::start(&["-m", "0x1"]).unwrap(), spdk: BareTarget::start(&tree).unwrap() };
     for (name, key) in KEYS {
         let path = pair.engine.add_key(name, key).unwrap();

@@ -1,4 +1,4 @@
-//! SPDK's initiator tools, unmodified, against Addax's target. Skipped unless `$SPDK_DIR` names a built SPDK tree.
+//! SPDK's initiator tools, unmodified, against Addax's target.
 
 use std::process::Command;
 
@@ -28,7 +28,7 @@ fn tool_at(tree: &std::path::Path, name: &str, address: &str, args: &[&str]) -> 
 
 #[test]
 fn identify_and_perf_work_and_agree_on_the_numbers() {
-    let Some(tree) = spdk::tree() else { return };
+    let tree = spdk::tree();
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     engine.rpc("bdev_malloc_create", json!({"name": "M0", "num_blocks": 8192, "block_size": 4096})).unwrap();
     let port = spdk::free_port().unwrap();
@@ -56,7 +56,7 @@ fn identify_and_perf_work_and_agree_on_the_numbers() {
 
 #[test]
 fn the_tools_use_a_replicated_volume_and_nobody_else_may() {
-    let Some(tree) = spdk::tree() else { return };
+    let tree = spdk::tree();
     let cluster = LocalCluster::up(3).unwrap();
     cluster.create("tools", 128).unwrap();
     let host = "nqn.2026-11.io.addax:host:tools";

@@ -1,4 +1,4 @@
-//! The server as plain `kubectl` sees it. Without `kubectl` these tests say so and pass.
+//! The server as plain `kubectl` sees it.
 
 use std::{
     path::Path,
@@ -23,20 +23,12 @@ struct Kubectl {
 }
 
 impl Kubectl {
-    /// `None`, loudly, when `kubectl` is not installed.
-    async fn new(server: &Server) -> Option<Self> {
-        let url = format!("http://{}", server.address());
-        Self::with_arguments(vec![format!("--server={url}")]).await
+    fn new(server: &Server) -> Self {
+        Self::with_arguments(vec![format!("--server=http://{}", server.address())])
     }
 
-    async fn with_arguments(arguments: Vec<String>) -> Option<Self> {
-        if Command::new("kubectl").args(["version", "--client"]).output().await.is_err() {
-            // Past the capture of the test harness, so that it is seen.
-            let _ =
-                std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("SKIPPED: kubectl is not installed\n"));
-            return None;
-        }
-        Some(Self { home: tempfile::tempdir().unwrap(), arguments })
+    fn with_arguments(arguments: Vec<String>) -> Self {
+        Self { home: tempfile::tempdir().unwrap(), arguments }
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -48,7 +40,12 @@ impl Kubectl {
 
     async fn output(&self, arguments: &[&str], input: &str) -> Output {
         let mut command = self.command(arguments);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("cannot run kubectl, which this test needs; run `make setup`");
         let mut stdin = child.stdin.take().unwrap();
         // A kubectl that fails early does not read its input.
         stdin.write_all(input.as_bytes()).await.ok();
@@ -78,9 +75,10 @@ fn words(text: &str) -> Vec<Vec<&str>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kubectl"]
 async fn discovery_and_explanations() {
     let (server, _client) = start(config()).await;
-    let Some(kubectl) = Kubectl::new(&server).await else { return };
+    let kubectl = Kubectl::new(&server);
     let resources = kubectl.run(&["api-resources"], "").await;
     assert!(words(&resources).contains(&vec!["gadgets", "gd", "test.example/v1", "true", "Gadget"]), "{resources}");
     let versions = kubectl.run(&["api-versions"], "").await;
@@ -94,10 +92,11 @@ async fn discovery_and_explanations() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kubectl"]
 async fn objects_are_created_shown_changed_and_deleted() {
     let clock = ManualClock::at_second(1_800_000_000);
     let (server, client) = start(ServerConfig { clock: clock.clock(), ..config() }).await;
-    let Some(kubectl) = Kubectl::new(&server).await else { return };
+    let kubectl = Kubectl::new(&server);
     assert_eq!(kubectl.run(&["create", "-f", "-"], MANIFEST).await, "gadget.test.example/a created\n");
     assert!(kubectl.refused(&["create", "-f", "-"], MANIFEST).await.contains("AlreadyExists"));
     let status = json!({"status": {"state": "up", "conditions": [{"type": "Ready", "status": "True"}]}});
@@ -127,9 +126,10 @@ async fn objects_are_created_shown_changed_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kubectl"]
 async fn manifests_are_applied_and_bad_ones_refused() {
     let (server, _client) = start(config()).await;
-    let Some(kubectl) = Kubectl::new(&server).await else { return };
+    let kubectl = Kubectl::new(&server);
     assert_eq!(kubectl.run(&["apply", "-f", "-"], MANIFEST).await, "gadget.test.example/a created\n");
     assert_eq!(kubectl.run(&["apply", "-f", "-"], MANIFEST).await, "gadget.test.example/a unchanged\n");
     assert_eq!(
@@ -173,9 +173,10 @@ async fn manifests_are_applied_and_bad_ones_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kubectl"]
 async fn changes_are_watched() {
     let (server, client) = start(config()).await;
-    let Some(kubectl) = Kubectl::new(&server).await else { return };
+    let kubectl = Kubectl::new(&server);
     let api = gadgets(&client);
     api.create(&PostParams::default(), &gadget("a", json!({"size": 2}))).await.unwrap();
     let mut child = kubectl.command(&["get", "gadgets", "-w", "--no-headers"]).stdout(Stdio::piped()).spawn().unwrap();
@@ -214,6 +215,7 @@ fn write_certificates(directory: &Path) -> TlsConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs kubectl"]
 async fn tls_lets_in_only_clients_with_a_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let tls = write_certificates(directory.path());
@@ -222,9 +224,9 @@ async fn tls_lets_in_only_clients_with_a_certificate() {
     let anonymous =
         vec![format!("--server=https://{}", server.address()), format!("--certificate-authority={}", file("ca"))];
     let known = [format!("--client-certificate={}", file("cert")), format!("--client-key={}", file("key"))];
-    let Some(kubectl) = Kubectl::with_arguments([anonymous.clone(), known.to_vec()].concat()).await else { return };
+    let kubectl = Kubectl::with_arguments([anonymous.clone(), known.to_vec()].concat());
     assert!(kubectl.run(&["get", "namespaces"], "").await.contains("addax-system"));
-    let Some(stranger) = Kubectl::with_arguments(anonymous).await else { return };
+    let stranger = Kubectl::with_arguments(anonymous);
     stranger.refused(&["get", "namespaces"], "").await;
     server.shutdown().await;
 }

@@ -71,7 +71,7 @@ async fn whether_an_old_process_has_ended_is_told() {
 
 /// The program of the tests below: this very test binary, serving a fake data plane until it is killed.
 #[test]
-#[ignore = "run as a child by the other tests"]
+#[ignore = "child process of other tests"]
 fn fake_plane_main() {
     let Ok(dir) = std::env::var("ADDAX_FAKE_PLANE_DIR") else { return };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

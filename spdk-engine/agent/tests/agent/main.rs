@@ -2,5 +2,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod grpc;
+mod programs;
 mod replica_node;
 mod volume;

@@ -1,6 +1,5 @@
-//! A replica node on real processes: the agent drives a stock `spdk_tgt`, and `addax-engine`, and SPDK's own initiator
-//! sees who is let in. `SPDK_DIR` names a built SPDK tree, `ADDAX_ENGINE` the engine's program. Without them these tests
-//! say so and do nothing.
+//! A replica node on real processes: the agent drives upstream `spdk_tgt` or `addax-engine`, and `addax-perf` checks which
+//! hosts are allowed.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,31 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::transport::Channel;
 
-fn spdk_dir() -> Option<PathBuf> {
-    let dir = std::env::var_os("SPDK_DIR").map(PathBuf::from).filter(|dir| dir.join("build/bin/spdk_tgt").exists());
-    if dir.is_none() {
-        // Past the capture of the test harness, so that it is seen.
-        let _ = std::io::Write::write_fmt(
-            &mut std::io::stderr(),
-            format_args!("SKIPPED: SPDK_DIR does not name a built SPDK tree; no real replica node was tested\n"),
-        );
-    }
-    dir
-}
-
-fn addax_engine() -> Option<PathBuf> {
-    let program = std::env::var_os("ADDAX_ENGINE").map(PathBuf::from).filter(|program| program.exists());
-    if program.is_none() {
-        // Past the capture of the test harness, so that it is seen.
-        let _ = std::io::Write::write_fmt(
-            &mut std::io::stderr(),
-            format_args!(
-                "SKIPPED: ADDAX_ENGINE does not name a program; addax-engine was not tested as a replica node\n"
-            ),
-        );
-    }
-    program
-}
+use crate::programs::{can_write, engine, spdk_tgt};
 
 fn free_port() -> u16 {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
@@ -47,7 +22,6 @@ fn free_port() -> u16 {
 
 struct Node {
     dir: tempfile::TempDir,
-    spdk: PathBuf,
     program: PathBuf,
     address: SocketAddr,
     shutdown: CancellationToken,
@@ -57,13 +31,12 @@ struct Node {
 }
 
 impl Node {
-    async fn start(spdk: PathBuf, program: PathBuf) -> Self {
+    async fn start(program: PathBuf) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address: SocketAddr = format!("127.0.0.1:{}", free_port()).parse().unwrap();
         let (shutdown, channel) = run_agent(dir.path(), &program, address).await;
         Self {
             dir,
-            spdk,
             program,
             address,
             shutdown,
@@ -143,23 +116,9 @@ impl Node {
         self.replicas.promote_replica(request).await.map(tonic::Response::into_inner)
     }
 
-    /// Whether SPDK's own initiator is let in under a host name.
+    /// Whether the replica accepts writes from the engine with this epoch and instance.
     async fn is_let_in(&self, epoch: u64, instance: &str) -> bool {
-        let transport = format!(
-            "trtype:TCP adrfam:IPv4 traddr:{} trsvcid:{} subnqn:{} hostnqn:{}",
-            self.address.ip(),
-            self.address.port(),
-            replica_nqn("v-r-1"),
-            engine_host_nqn("v", epoch, instance)
-        );
-        let mut command = tokio::process::Command::new(self.spdk.join("build/bin/spdk_nvme_perf"));
-        command.args(["-r", &transport, "-q", "1", "-o", "4096", "-w", "write", "-t", "1", "-c", "0x1"]);
-        command.args(["--no-huge", "-s", "256"]).kill_on_drop(true);
-        let output = tokio::time::timeout(Duration::from_secs(60), command.output()).await.unwrap().unwrap();
-        // Its exit status is 0 either way.
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(text.contains("Initializing NVMe Controllers"), "the initiator did not run: {text}");
-        text.contains("Attached to") && text.contains("Total")
+        can_write(self.address, &replica_nqn("v-r-1"), &engine_host_nqn("v", epoch, instance), "1").await
     }
 }
 
@@ -208,10 +167,9 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs SPDK_DIR"]
 async fn a_stock_spdk_tgt_is_a_full_replica_node() {
-    let Some(spdk) = spdk_dir() else { return };
-    let program = spdk.join("build/bin/spdk_tgt");
-    let mut node = Node::start(spdk, program).await;
+    let mut node = Node::start(spdk_tgt()).await;
     let info = node.info("up", |info| !info.data_plane_instance.is_empty()).await;
     assert!(info.data_plane.starts_with("SPDK") && !info.has_mirror, "{info:?}");
     check_replica_rules(&mut node, &info).await;
@@ -221,8 +179,7 @@ async fn a_stock_spdk_tgt_is_a_full_replica_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn addax_engine_is_a_replica_node_by_the_same_rules() {
-    let (Some(spdk), Some(program)) = (spdk_dir(), addax_engine()) else { return };
-    let mut node = Node::start(spdk, program).await;
+    let mut node = Node::start(engine()).await;
     let info = node.info("up", |info| !info.data_plane_instance.is_empty()).await;
     assert!(info.data_plane.starts_with("addax-engine") && info.has_mirror, "{info:?}");
     check_replica_rules(&mut node, &info).await;

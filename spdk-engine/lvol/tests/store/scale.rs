@@ -114,7 +114,7 @@ fn what_a_load_reads_grows_with_what_is_used() {
 }
 
 #[test]
-#[ignore = "prints figures; for a release build"]
+#[ignore = "benchmark"]
 fn scale() {
     for lvols in [1000, 2500, 5000, 10_000] {
         let (dirty, clean) = made(1 << 40, lvols, 4);

@@ -1,9 +1,8 @@
 //! What one I/O costs, held against the record in `instructions.json`.
 //!
-//! Counted under valgrind on the release build of `step`, which `make instructions` builds first and names in
-//! `ADDAX_STEP`; without that variable or without valgrind the test says so and passes. Block copies and fills are left
-//! out, for how they are counted depends on the processor. A change of more than [`TOLERANCE_PERCENT`] either way asks
-//! for a new record: `ADDAX_RECORD=1 make instructions`.
+//! Instructions are counted under valgrind on the release build of `step`. Block copies and fills are excluded, because
+//! their count depends on the CPU. A change of more than [`TOLERANCE_PERCENT`] in either direction requires a new record:
+//! `make test TIER=simulation FILTER=instructions ADDAX_RECORD=1`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -39,7 +38,7 @@ const CASES: [(&str, &[&str]); 8] = [
 ];
 
 /// Instructions under `turn_engine`, without those in block copies, and the calls.
-fn count(step: &str, args: &[&str], batches: u64, out: &Path) -> (u64, u64) {
+fn count(step: &Path, args: &[&str], batches: u64, out: &Path) -> (u64, u64) {
     let batches = batches.to_string();
     let run = Command::new("valgrind")
         .args(["--tool=callgrind", "--toggle-collect=*turn_engine*"])
@@ -48,7 +47,7 @@ fn count(step: &str, args: &[&str], batches: u64, out: &Path) -> (u64, u64) {
         .args(args)
         .args(["--batches", &batches])
         .output()
-        .unwrap();
+        .expect("cannot run valgrind, which this test needs; run `make setup`");
     let printed = String::from_utf8_lossy(&run.stdout).into_owned();
     assert!(run.status.success(), "{printed}{}", String::from_utf8_lossy(&run.stderr));
     let words: Vec<&str> = printed.split_whitespace().collect();
@@ -89,7 +88,7 @@ fn own_instructions(profile: &str) -> u64 {
     total
 }
 
-fn measure(step: &str, args: &[&str], dir: &Path) -> Cost {
+fn measure(step: &Path, args: &[&str], dir: &Path) -> Cost {
     let out = dir.join("profile");
     let (few, many) = (10, 60);
     let (base, base_calls) = count(step, args, few, &out);
@@ -98,20 +97,11 @@ fn measure(step: &str, args: &[&str], dir: &Path) -> Cost {
     Cost { instructions: (all - base) / ios, calls_per_1000: (all_calls - base_calls) * 1000 / ios }
 }
 
-fn has_valgrind() -> bool {
-    Command::new("valgrind").arg("--version").output().is_ok_and(|o| o.status.success())
-}
-
 #[test]
+#[ignore = "needs valgrind and a release build"]
 fn an_io_costs_what_is_recorded() {
-    let Ok(step) = std::env::var("ADDAX_STEP") else {
-        eprintln!("SKIPPED: ADDAX_STEP names no release build of `step` (run `make instructions`)");
-        return;
-    };
-    if !has_valgrind() {
-        eprintln!("SKIPPED: valgrind is not installed");
-        return;
-    }
+    let step = Path::new(env!("CARGO_BIN_EXE_step")).with_file_name("../release/step");
+    assert!(step.exists(), "{} is not built; run `make test TIER=simulation`", step.display());
     let dir = tempfile::tempdir().unwrap();
     let measured: BTreeMap<String, Cost> =
         CASES.iter().map(|(name, args)| ((*name).to_owned(), measure(&step, args, dir.path()))).collect();
@@ -130,7 +120,7 @@ fn an_io_costs_what_is_recorded() {
         let off = |a: u64, b: u64| (a as f64 - b as f64).abs() / b as f64 * 100.0;
         assert!(
             off(now.instructions, then.instructions) <= TOLERANCE_PERCENT,
-            "{name}: {} instructions, {} are recorded (ADDAX_RECORD=1 make instructions records anew)",
+            "{name}: {} instructions, {} are recorded (set ADDAX_RECORD=1 to record the new counts)",
             now.instructions,
             then.instructions
         );

@@ -147,14 +147,14 @@ fn changes() -> Vec<(&'static str, Value, &'static str)> {
 }
 
 /// Sends all of them.
-pub fn refuse_all(api: &Api, kubectl: Option<&Kubectl>) {
+pub fn refuse_all(api: &Api, kubectl: &Kubectl) {
     for (manifest, words) in manifests() {
         let plural = format!("{}s", manifest["kind"].as_str().unwrap().to_lowercase());
         let path = format!("{ROOT}/{plural}?fieldValidation=Strict");
         let message = api.refused("POST", &path, "application/json", &manifest.to_string());
         assert!(message.contains(words), "{manifest}: {message:?} has not the words {words:?}");
-        let message = kubectl.map(|k| k.refused(&["create", "-f", "-"], &manifest.to_string()).unwrap());
-        assert!(message.is_none_or(|text| text.contains(words)), "kubectl: {manifest} without the words {words:?}");
+        let message = kubectl.refused(&["create", "-f", "-"], &manifest.to_string()).unwrap();
+        assert!(message.contains(words), "kubectl: {manifest} without the words {words:?}");
     }
     for (path, patch, words) in changes() {
         let path = format!("{ROOT}/{path}");

@@ -160,8 +160,8 @@ fn bad_input_is_refused_with_a_reason_and_changes_nothing() {
     for (args, words) in COMMANDS {
         assert_refused(&cluster, args, words);
     }
-    let kubectl = Kubectl::find(&cluster.dir().join("kubeconfig")).unwrap();
-    manifests::refuse_all(&api, kubectl.as_ref());
+    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
+    manifests::refuse_all(&api, &kubectl);
     let nodes = ["node-1", "node-2", "node-3"];
     for node in nodes {
         bytes::refuse_rpc(&cluster.dir().join(format!("run/{node}.sock")));

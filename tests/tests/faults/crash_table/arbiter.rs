@@ -14,7 +14,7 @@ use super::scene::{MIXED, PATIENCE, Scene, in_sync, node, number, turn};
 /// fails then stops it, until the arbiter is back.
 #[test]
 fn row_11_the_arbiter_is_unreachable() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "row11");
     let load = scene.load(&MIXED);
     let doors: Vec<_> = (1..=3).map(|number| scene.cluster.door(&node(number)).unwrap()).collect();
@@ -38,7 +38,7 @@ fn row_11_the_arbiter_is_unreachable() {
 /// {A, C}, A dies, C opens. The request that adds C is kept on its way until the engine has settled it, and then let go.
 #[test]
 fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "rule07");
     let load = scene.load(&MIXED);
     scene.kill_node("node-2");
@@ -79,7 +79,7 @@ fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
 /// acknowledges nothing until it has settled that.
 #[test]
 fn else_rule_07_an_answer_that_is_lost_is_settled() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "rule07a");
     let load = scene.load(&MIXED);
     let door = scene.lose_a_member_unheard();
@@ -124,7 +124,7 @@ fn back_up(cluster: &LocalCluster, to: &Path) {
 /// sync. The members know better, so nobody opens the volume; with the true record all is there.
 #[test]
 fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "row08");
     let load = scene.load(&MIXED);
     let (old, new) = (scene.log.with_extension("old"), scene.log.with_extension("new"));
@@ -156,7 +156,7 @@ fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
 /// and its copies are still there when the arbiter remembers.
 #[test]
 fn else_rule_22_copies_without_a_record_are_kept() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let folder = tempfile::tempdir().unwrap();
     let (old, new) = (folder.path().join("old"), folder.path().join("new"));
     back_up(&cluster, &old);

@@ -94,7 +94,7 @@ impl Shelf {
 /// Row 10: the source of a rebuild cannot be read. Another member can.
 #[test]
 fn row_10_the_source_of_a_rebuild_has_read_errors() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let shelf = Shelf::give(&cluster, "node-1", "errors");
     let scene = shelf.scene(cluster, "row10");
     let load = scene.load(&["--rw", "randwrite", "--bs", "16k", "--qd", "8"]);
@@ -115,7 +115,7 @@ fn row_10_the_source_of_a_rebuild_has_read_errors() {
 /// the disk by the death of its data plane.
 #[test]
 fn else_rule_13_a_disk_that_hangs_brings_nothing_old() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let shelf = Shelf::give(&cluster, "node-2", "late");
     let scene = shelf.scene(cluster, "rule13");
     let load = scene.load(&HOT);
@@ -137,7 +137,7 @@ fn else_rule_13_a_disk_that_hangs_brings_nothing_old() {
 /// left out; nobody has to kill anything.
 #[test]
 fn rule_12_a_disk_that_hangs_behind_a_live_data_plane_is_left_out() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let shelf = Shelf::give(&cluster, "node-2", "stuck");
     let scene = shelf.scene(cluster, "rule12d");
     let load = scene.load(&HOT);
@@ -154,7 +154,7 @@ fn rule_12_a_disk_that_hangs_behind_a_live_data_plane_is_left_out() {
 /// The same by a target that is stopped with writes on their way, which lands them when it goes on.
 #[test]
 fn else_rule_13_writes_that_a_hung_disk_lands_late_are_overwritten() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let shelf = Shelf::give(&cluster, "node-2", "hung");
     let scene = shelf.scene(cluster, "rule13h");
     let load = scene.load(&HOT);

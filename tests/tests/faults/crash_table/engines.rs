@@ -18,7 +18,7 @@ const NOT_THERE: [(&str, &str); 1] = [("node-1", "disk-1")];
 /// Row 3: the engine dies with writes in flight, again and again.
 #[test]
 fn row_03_the_engine_dies_with_writes_in_flight() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "row03");
     let load = scene.load(&MIXED);
     for _ in 0..3 {
@@ -34,7 +34,7 @@ fn row_03_the_engine_dies_with_writes_in_flight() {
 /// acknowledged without it.
 #[test]
 fn row_04_the_engine_dies_between_a_failure_and_its_record() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "row04");
     let load = scene.load(&MIXED);
     let door = scene.cluster.door("node-1").unwrap();
@@ -55,7 +55,7 @@ fn row_04_the_engine_dies_between_a_failure_and_its_record() {
 /// Row 5: the engine and its agent die after the swap, before anybody who survives has heard of it.
 #[test]
 fn row_05_the_engine_dies_between_the_record_and_the_survivors_superblocks() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "row05");
     let load = scene.load(&MIXED);
     let door = scene.lose_a_member_unheard();
@@ -87,7 +87,7 @@ fn reads(scene: &Scene, log: &Path) -> bool {
 /// has fenced, its own. It acknowledges nothing, and reads nothing when the new engine acknowledges its first write.
 #[test]
 fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_old() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "row06");
     let fill = ["--phase", "write", "--rw", "randwrite", "--bs", "16k", "--size", "8M", "--range", "1M"];
     assert_eq!(scene.target.verify(&scene.log, &fill).unwrap().finish().unwrap().code, Some(0));
@@ -149,7 +149,7 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
 /// write the same few blocks at once.
 #[test]
 fn else_rule_02_overlapping_writes_leave_equal_copies() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "rule02");
     let (net, target) = (scene.cluster.net().unwrap(), &scene.target);
     let mut run = command_in(Some(&net.file(HOST_PLACE)), &program("addax-perf").unwrap());
@@ -169,7 +169,7 @@ fn else_rule_02_overlapping_writes_leave_equal_copies() {
 /// answer late and die, and then the engine does.
 #[test]
 fn else_rule_03_no_read_returns_what_is_taken_back() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "rule03");
     let load = scene.load(&HOT);
     for (late, die) in [("node-2", "node-3"), ("node-3", "node-2")] {
@@ -191,7 +191,7 @@ fn else_rule_03_no_read_returns_what_is_taken_back() {
 /// the other member dies with the engine, and the joiner is all there is.
 #[test]
 fn else_rule_10_a_joiner_that_was_added_unheard_has_everything() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::on(cluster, "rule10", &NOT_THERE, 2, &[]);
     let load = scene.load(&MIXED);
     scene.kill_node("node-3");
@@ -222,7 +222,7 @@ fn else_rule_10_a_joiner_that_was_added_unheard_has_everything() {
 /// Rule 15, else: a member that was not promoted is still in the record when a write is acknowledged without it.
 #[test]
 fn else_rule_15_who_is_not_promoted_leaves_before_anything_is_answered() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::on(cluster, "rule15", &NOT_THERE, 2, &[]);
     let load = scene.load(&MIXED);
     let before = scene.record();
@@ -245,7 +245,7 @@ fn else_rule_15_who_is_not_promoted_leaves_before_anything_is_answered() {
 /// member that gave it. Writes reach one member only, then the engine dies; all is read; then each member in turn is away.
 #[test]
 fn else_rule_18_what_was_read_after_a_crash_stays() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::on(cluster, "rule18", &NOT_THERE, 2, &[]);
     let mut load = scene.load(&MIXED);
     let net = scene.cluster.net().unwrap();

@@ -12,7 +12,7 @@ use super::scene::{HOT, Scene, turn};
 /// for a member that is asleep; the host gives their connection up and sends them again; then the member wakes.
 #[test]
 fn else_rule_17_writes_of_a_lost_connection_land_before_their_retry_or_never() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "rule17");
     let load = scene.load(&[&HOT[..], &["--io-timeout", "300ms"]].concat());
     let net = scene.cluster.net().unwrap();

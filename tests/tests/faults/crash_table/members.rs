@@ -10,7 +10,7 @@ use e2e::cluster::LocalCluster;
 /// Row 1: B dies, writes go on at the others once B is out of the record, B returns and is rebuilt.
 #[test]
 fn row_01_a_member_dies_and_returns() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "row01");
     let load = scene.load(&MIXED);
     let before = scene.record();
@@ -26,7 +26,7 @@ fn row_01_a_member_dies_and_returns() {
 /// Row 9: a copy that is being rebuilt dies in the middle; it is in sync at no time before it is whole.
 #[test]
 fn row_09_a_rebuild_target_dies_in_the_middle() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "row09");
     let load = scene.load(&MIXED);
     scene.wait_writes(2000);
@@ -48,7 +48,7 @@ fn row_09_a_rebuild_target_dies_in_the_middle() {
 /// record of it is needed.
 #[test]
 fn row_12_the_last_member_is_unreachable_and_returns() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::on(cluster, "row12", &[("node-1", "disk-1"), ("node-3", "disk-1")], 1, &[]);
     let load = scene.load(&MIXED);
     let before = scene.record();
@@ -70,7 +70,7 @@ fn row_12_the_last_member_is_unreachable_and_returns() {
 /// member is gone, nothing at all is acknowledged, although two members are well.
 #[test]
 fn else_rule_06_nothing_is_acknowledged_before_the_loss_is_recorded() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "rule06");
     let load = scene.load(&MIXED);
     let door = scene.cluster.door("node-1").unwrap();
@@ -93,7 +93,7 @@ fn else_rule_06_nothing_is_acknowledged_before_the_loss_is_recorded() {
 /// is acknowledged; after the death of both and of the engine it opens with whoever returns.
 #[test]
 fn else_rule_06_strict_freezes_and_refuses_nobody_who_has_everything() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::on(cluster, "rule06s", &[], 3, &["--min-in-sync", "2"]);
     let load = scene.load(&MIXED);
     scene.kill_node("node-2");
@@ -117,7 +117,7 @@ fn else_rule_06_strict_freezes_and_refuses_nobody_who_has_everything() {
 /// out one after the other: a connection without I/O is found dead later than one with.
 #[test]
 fn rule_12_an_engine_that_is_cut_off_from_most_members_ejects_nobody() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "rule12");
     let load = scene.load(&MIXED);
     let before = scene.record();
@@ -142,7 +142,7 @@ fn rule_12_an_engine_that_is_cut_off_from_most_members_ejects_nobody() {
 /// The same in one direction only: what the engine sends arrives, the answers do not.
 #[test]
 fn a_member_whose_answers_vanish_leaves_and_returns() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "oneway");
     let load = scene.load(&HOT);
     let net = scene.cluster.net().unwrap();
@@ -157,7 +157,7 @@ fn a_member_whose_answers_vanish_leaves_and_returns() {
 /// A data plane that is stopped and goes on: it leaves, its late writes do no harm, and it is rebuilt.
 #[test]
 fn a_member_that_is_stopped_leaves_and_returns() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "stopped");
     let load = scene.load(&HOT);
     let asleep = scene.engine("node-2");
@@ -172,7 +172,7 @@ fn a_member_that_is_stopped_leaves_and_returns() {
 /// Rule 23: managers may be away. A member is lost while none runs; the engine's agent swaps by itself.
 #[test]
 fn else_rule_23_a_member_fails_while_no_manager_runs() {
-    let Some(cluster) = turn() else { return };
+    let cluster = turn();
     let scene = Scene::new(cluster, "rule23");
     let load = scene.load(&MIXED);
     (1..=3).for_each(|number| scene.kill_manager(&node(number)));

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use e2e::cluster::{Load, LocalCluster, Target};
 use e2e::door::{Catch, Door};
-use e2e::netns::{Reaper, skipped};
+use e2e::netns::Reaper;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -65,8 +65,8 @@ impl Drop for Turn {
     }
 }
 
-/// The cluster with everything running. None where there can be no network to cut, which is said loudly.
-pub fn turn() -> Option<Turn> {
+/// The cluster with everything running.
+pub fn turn() -> Turn {
     let mut guard = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(shared) = &*guard {
         let cluster = &shared.cluster;
@@ -74,15 +74,12 @@ pub fn turn() -> Option<Turn> {
         (1..=NODES).for_each(|number| cluster.door(&node(number)).unwrap().unlock());
         cluster.up_again().unwrap();
     } else {
-        let Some(cluster) = LocalCluster::apart(NODES).unwrap() else {
-            skipped("the crash table");
-            return None;
-        };
+        let cluster = LocalCluster::apart(NODES).unwrap();
         let folder = cluster.dir().parent().unwrap().to_str().unwrap().to_owned();
         let reaper = Reaper::start(CLEAN_UP, &[("ADDAX_TEST_DIR", &folder)]).unwrap();
         *guard = Some(Shared { cluster, _reaper: reaper });
     }
-    Some(Turn { guard })
+    Turn { guard }
 }
 
 pub fn node(number: u32) -> String {

@@ -10,15 +10,12 @@ mod volumes;
 
 use addax_api::NAMESPACE;
 use addax_apiserver::{Embedded, ServerConfig};
-use e2e::kube::{RealApi, install_definitions, is_available};
+use e2e::kube::{RealApi, install_definitions};
 use exchange::compare;
 use kube::Client;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_embedded_api_server_answers_as_the_real_one_does() {
-    if !is_available() {
-        return;
-    }
     let real_api = RealApi::start().await.unwrap();
     let real = real_api.client().await.unwrap();
     install_definitions(&real).await.unwrap();

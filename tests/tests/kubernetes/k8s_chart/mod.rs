@@ -1,4 +1,4 @@
-//! The chart on a real kube-apiserver that holds everybody to their roles. There is no kubelet here (`make kubelet` has one): the
+//! The chart on a real kube-apiserver that holds everybody to their roles. There is no kubelet here (`make test TIER=kubelet` has one): the
 //! test starts the programs of two nodes itself, with the arguments and the accounts that the chart gives them.
 
 use std::fs::{self, File};
@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 
 use base64::Engine;
-use e2e::helm::{self, ROOT, helm};
-use e2e::kube::{self, RealApi};
+use e2e::helm::{ROOT, helm};
+use e2e::kube::RealApi;
 use e2e::kubectl::Kubectl;
 use e2e::objects::{Objects, wait};
 use nix::sys::signal::{Signal, kill};
@@ -22,9 +22,6 @@ const SECRET: &str = "secrets/addax-node";
 
 #[test]
 fn the_chart_is_sound_and_bad_values_are_named() {
-    if !helm::is_available() {
-        return;
-    }
     for values in ["", EVERYTHING] {
         helm(None, &format!("lint --strict ./deploy {values}")).unwrap();
     }
@@ -52,13 +49,12 @@ struct Site {
 }
 
 impl Site {
-    fn begin() -> Option<Self> {
-        (helm::is_available() && kube::is_available()).then_some(())?;
+    fn begin() -> Self {
         let api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start_strict(None)).unwrap();
-        let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::find(&api.kubeconfig()).unwrap()?);
+        let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::new(&api.kubeconfig()).unwrap());
         let site = Self { programs: Vec::new(), objects, kubectl, api, folder: tempfile::tempdir().unwrap() };
         site.kubectl("apply -f ../deploy/namespace.yaml");
-        Some(site)
+        site
     }
 
     fn kubectl(&self, line: &str) -> String {
@@ -289,7 +285,7 @@ fn drain(site: &Site) {
 
 #[test]
 fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
-    let Some(mut site) = Site::begin() else { return };
+    let mut site = Site::begin();
     dry_runs(&site);
     // The disk of a machine for tests may be nearly full, and its processors busy.
     let values =

@@ -4,7 +4,7 @@
 use std::process::{Child, Command, Stdio};
 
 use addax_apiserver::{Server, ServerConfig};
-use e2e::kube::{RealApi, install_definitions, is_available};
+use e2e::kube::{RealApi, install_definitions};
 use e2e::kubectl::Kubectl;
 use e2e::objects::{Objects, matches, wait};
 use serde_json::{Value, json};
@@ -24,11 +24,10 @@ struct Site {
 }
 
 impl Site {
-    fn install() -> Option<Self> {
+    fn install() -> Self {
         let (_turn, folder) = (e2e::cluster::turn().unwrap(), tempfile::tempdir().unwrap());
-        let mut api =
-            is_available().then(|| tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start()).unwrap())?;
-        let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::find(&api.kubeconfig()).unwrap()?);
+        let mut api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start()).unwrap();
+        let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::new(&api.kubeconfig()).unwrap());
         objects.runtime.block_on(install_definitions(&objects.client)).unwrap();
         api.start_controllers().unwrap();
         // No Service leads anywhere here.
@@ -49,7 +48,7 @@ impl Site {
         for (name, text) in [("ca.crt", tls.ca_pem), ("tls.crt", tls.cert_pem), ("tls.key", tls.key_pem)] {
             std::fs::write(folder.path().join(name), text).unwrap();
         }
-        Some(Self { programs: Vec::new(), objects, kubectl, api, folder, _turn })
+        Self { programs: Vec::new(), objects, kubectl, api, folder, _turn }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -185,7 +184,7 @@ fn the_certificate_rotates_without_a_gap(site: &Site) {
 
 #[test]
 fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
-    let Some(mut site) = Site::install() else { return };
+    let mut site = Site::install();
     // With its lease held by somebody else the manager serves webhooks, and leaves the table's objects alone.
     let renewed = format!("{:.6}", jiff::Timestamp::now());
     site.objects.create(
@@ -219,7 +218,7 @@ fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
 
 #[test]
 fn a_node_serves_on_a_real_api_server_is_checked_for_an_upgrade_and_uninstalled() {
-    let Some(mut site) = Site::install() else { return };
+    let mut site = Site::install();
     site.start("agent");
     site.start_manager();
     let (objects, disk) = (&site.objects, site.folder.path().join("disk"));

@@ -1,7 +1,5 @@
-//! Volumes on real processes: three agents, each with an `addax-engine` of its own (`ADDAX_ENGINE`), one arbiter in
-//! memory, and SPDK's initiator (`SPDK_DIR`) as the host. Data planes are killed; the volume must open again, rebuild,
-//! and end with byte-equal replicas. Without the variables the tests say so and do nothing. What a crash of the engine
-//! costs is tested with `addax-perf`, which lies beside the engine, as the host that knows what it wrote.
+//! Volumes on real processes: three agents, each with its own data plane, one membership store in memory, and `addax-perf`
+//! as the host. Data planes are killed; the volume must open again, rebuild, and end with identical replicas.
 
 mod reverts;
 mod snapshots;
@@ -25,52 +23,12 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
+use crate::programs::{built, can_write, engine, spdk_tgt};
+
 const SIZE: u64 = 64 << 20;
 const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:0c4bb6a4-0000-4000-8000-000000000001";
 const UUID: &str = "6d1c0c5e-6b6a-4d57-8f0a-2f6f2cbb7a10";
 const NODES: usize = 3;
-
-fn programs() -> Option<(PathBuf, PathBuf)> {
-    let engine = std::env::var_os("ADDAX_ENGINE").map(PathBuf::from).filter(|program| program.exists());
-    let spdk = std::env::var_os("SPDK_DIR").map(PathBuf::from).filter(|dir| dir.join("build/bin").exists());
-    if engine.is_none() || spdk.is_none() {
-        // Past the capture of the test harness, so that it is seen.
-        let _ = std::io::Write::write_fmt(
-            &mut std::io::stderr(),
-            format_args!(
-                "SKIPPED: ADDAX_ENGINE and SPDK_DIR must name the engine and a built SPDK tree; no volume was tested\n"
-            ),
-        );
-    }
-    Some((engine?, spdk?))
-}
-
-/// The same cluster, but every data plane a stock one.
-fn stock() -> Option<(PathBuf, PathBuf)> {
-    let spdk = std::env::var_os("SPDK_DIR").map(PathBuf::from).filter(|dir| dir.join("build/bin").exists());
-    if spdk.is_none() {
-        let _ = std::io::Write::write_fmt(
-            &mut std::io::stderr(),
-            format_args!("SKIPPED: SPDK_DIR does not name a built SPDK tree; no stock engine was tested\n"),
-        );
-    }
-    Some((spdk.clone()?.join("build/bin/spdk_tgt"), spdk?))
-}
-
-/// The engine, and the load generator that was built with it.
-fn engine_and_load() -> Option<(PathBuf, PathBuf)> {
-    let engine = std::env::var_os("ADDAX_ENGINE").map(PathBuf::from).filter(|program| program.exists());
-    let load = engine.as_ref().map(|engine| engine.with_file_name("addax-perf")).filter(|program| program.exists());
-    if load.is_none() {
-        let _ = std::io::Write::write_fmt(
-            &mut std::io::stderr(),
-            format_args!(
-                "SKIPPED: ADDAX_ENGINE must name the engine, with addax-perf beside it; no crash was tested\n"
-            ),
-        );
-    }
-    Some((engine?, load?))
-}
 
 fn is_stock(program: &std::path::Path) -> bool {
     program.ends_with("spdk_tgt")
@@ -311,18 +269,17 @@ fn is_healthy(engine: &pb::Engine) -> bool {
 struct Cluster {
     nodes: Vec<Node>,
     arbiter: MemoryArbiter,
-    spdk: PathBuf,
     /// Writes at a time. Overlapping ones reach the members of a raid1 in any order, and leave them unequal for good.
     depth: &'static str,
 }
 
 impl Cluster {
-    async fn start(engine: PathBuf, spdk: PathBuf) -> Self {
-        Self::start_mixed(vec![engine; NODES], spdk).await
+    async fn start(engine: PathBuf) -> Self {
+        Self::start_mixed(vec![engine; NODES]).await
     }
 
     /// With a data plane of its own kind for each node.
-    async fn start_mixed(programs: Vec<PathBuf>, spdk: PathBuf) -> Self {
+    async fn start_mixed(programs: Vec<PathBuf>) -> Self {
         let arbiter = MemoryArbiter::default();
         let depth = if is_stock(&programs[0]) { "1" } else { "8" };
         let mut nodes = Vec::new();
@@ -355,7 +312,7 @@ impl Cluster {
             snapshots: Default::default(),
         };
         arbiter.put("v", record_to_config(&record).unwrap());
-        Self { nodes, arbiter, spdk, depth }
+        Self { nodes, arbiter, depth }
     }
 
     fn member(&self, number: usize) -> pb::Member {
@@ -382,21 +339,9 @@ impl Cluster {
         self.nodes[node].wait_engine("open", |engine| engine.state() == pb::State::Running).await
     }
 
-    /// SPDK's initiator writes through a node for a second; whether it could.
+    /// Whether the host can write through this node.
     async fn write(&self, node: usize) -> bool {
-        let address = self.nodes[node].data;
-        let transport = format!(
-            "trtype:TCP adrfam:IPv4 traddr:{} trsvcid:{} subnqn:{} hostnqn:{HOST}",
-            address.ip(),
-            address.port(),
-            volume_nqn("v")
-        );
-        let mut command = tokio::process::Command::new(self.spdk.join("build/bin/spdk_nvme_perf"));
-        command.args(["-r", &transport, "-q", self.depth, "-o", "65536", "-w", "randwrite", "-t", "1", "-c", "0x2"]);
-        command.args(["--no-huge", "-s", "256"]).kill_on_drop(true);
-        let output = tokio::time::timeout(Duration::from_secs(60), command.output()).await.unwrap().unwrap();
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        text.contains("Attached to") && text.contains("Total")
+        can_write(self.nodes[node].data, &volume_nqn("v"), HOST, self.depth).await
     }
 
     /// A run of the load generator through node 0; `log` names what it knows.
@@ -454,16 +399,15 @@ fn start_log() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_lives_through_the_death_of_a_replica_and_of_its_engine() {
-    let Some((engine, spdk)) = programs() else { return };
     let _turn = TURN.lock().await;
-    live_through_deaths(Cluster::start(engine, spdk).await, false).await;
+    live_through_deaths(Cluster::start(engine()).await, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs SPDK_DIR"]
 async fn stock_data_planes_serve_a_volume_as_best_effort() {
-    let Some((target, spdk)) = stock() else { return };
     let _turn = TURN.lock().await;
-    live_through_deaths(Cluster::start(target, spdk).await, true).await;
+    live_through_deaths(Cluster::start(spdk_tgt()).await, true).await;
 }
 
 async fn live_through_deaths(cluster: Cluster, best_effort: bool) {
@@ -518,16 +462,15 @@ async fn live_through_deaths(cluster: Cluster, best_effort: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_taken_over_while_its_old_engine_sleeps_is_not_served_by_that_any_more() {
-    let Some((engine, spdk)) = programs() else { return };
     let _turn = TURN.lock().await;
-    take_over(Cluster::start(engine, spdk).await).await;
+    take_over(Cluster::start(engine()).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs SPDK_DIR"]
 async fn a_stock_engine_that_slept_through_its_replacement_is_stopped() {
-    let Some((target, spdk)) = stock() else { return };
     let _turn = TURN.lock().await;
-    take_over(Cluster::start(target, spdk).await).await;
+    take_over(Cluster::start(spdk_tgt()).await).await;
 }
 
 async fn take_over(cluster: Cluster) {
@@ -553,10 +496,9 @@ async fn take_over(cluster: Cluster) {
 /// that may remember them are refused; with some, the others have them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_those_no_source() {
-    let Some((engine, spdk)) = programs() else { return };
     let _turn = TURN.lock().await;
     start_log();
-    let mut cluster = Cluster::start(engine, spdk).await;
+    let mut cluster = Cluster::start(engine()).await;
     assert!(is_healthy(&cluster.open(0).await));
     assert!(cluster.write(0).await);
     let told = |number: usize, cluster: &Cluster| cluster.nodes[number].meta(number).0.instance;
@@ -612,16 +554,17 @@ const HOT_REGIONS: u64 = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_engine_costs_a_copy_of_the_dirty_regions_and_hot_ones_cost_no_meta_writes() {
-    let Some((engine, load)) = engine_and_load() else { return };
+    let load = built("addax-perf");
     let _turn = TURN.lock().await;
-    cost_the_dirty_regions(Cluster::start(engine, PathBuf::new()).await, load).await;
+    cost_the_dirty_regions(Cluster::start(engine()).await, load).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs SPDK_DIR"]
 async fn meta_areas_on_stock_data_planes_serve_a_killed_engine_as_well() {
-    let (Some((engine, load)), Some((target, spdk))) = (engine_and_load(), stock()) else { return };
+    let load = built("addax-perf");
     let _turn = TURN.lock().await;
-    cost_the_dirty_regions(Cluster::start_mixed(vec![engine, target.clone(), target], spdk).await, load).await;
+    cost_the_dirty_regions(Cluster::start_mixed(vec![engine(), spdk_tgt(), spdk_tgt()]).await, load).await;
 }
 
 async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {

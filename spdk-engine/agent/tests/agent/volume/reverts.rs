@@ -119,10 +119,10 @@ async fn delete(cluster: &Cluster, snapshot: Uuid) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was_away_gets_everything() {
-    let Some((engine, load)) = engine_and_load() else { return };
+    let load = built("addax-perf");
     let _turn = TURN.lock().await;
     start_log();
-    let cluster = Cluster::start(engine, PathBuf::new()).await;
+    let cluster = Cluster::start(engine()).await;
     assert!(is_healthy(&cluster.open(0).await));
     change(&cluster, &load).await;
     let (taken, holders) = snapshot(&cluster).await;

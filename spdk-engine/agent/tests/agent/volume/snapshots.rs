@@ -81,10 +81,10 @@ async fn has(cluster: &Cluster, number: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_19_snapshots_under_load_are_equal_on_all_replicas_whoever_dies_meanwhile() {
-    let Some((engine, load)) = engine_and_load() else { return };
+    let load = built("addax-perf");
     let _turn = TURN.lock().await;
     start_log();
-    let cluster = Cluster::start(engine, PathBuf::new()).await;
+    let cluster = Cluster::start(engine()).await;
     assert!(is_healthy(&cluster.open(0).await));
     let words = ["--rw", "randwrite", "--phase", "write", "--offset", "0", "--range", "16M", "--time", "1h"];
     let mut running = cluster.load(&load, "log", &words).spawn().unwrap();

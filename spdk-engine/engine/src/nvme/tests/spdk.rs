@@ -1,4 +1,4 @@
-//! The device against a stock `spdk_tgt`, taken from `$SPDK_DIR/build/bin`; without it these tests say so and pass.
+//! The device against a stock `spdk_tgt`, taken from `$SPDK_DIR/build/bin`.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -29,14 +29,8 @@ impl Drop for Spdk {
 }
 
 impl Spdk {
-    /// Starts it; none where there is no SPDK.
-    fn start() -> Option<Self> {
-        let Some(root) = std::env::var_os("SPDK_DIR") else {
-            let text = "SKIPPED: SPDK_DIR is not set, so nothing is tested against a stock spdk_tgt";
-            // Past the capture of the test harness, so that it is seen.
-            let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("{text}\n").as_bytes());
-            return None;
-        };
+    fn start() -> Self {
+        let root = std::env::var_os("SPDK_DIR").expect("this test needs SPDK_DIR to name a built SPDK tree");
         let binary = PathBuf::from(root).join("build/bin/spdk_tgt");
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("rpc.sock");
@@ -51,7 +45,7 @@ impl Spdk {
         // It takes its time to start; the bound only ends a test that would hang.
         for _ in 0..600 {
             if UnixStream::connect(&spdk.socket).is_ok() {
-                return Some(spdk);
+                return spdk;
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -106,8 +100,9 @@ impl Spdk {
 }
 
 #[test]
+#[ignore = "needs SPDK_DIR"]
 fn every_kind_of_io_reaches_an_spdk_target() {
-    let Some(spdk) = Spdk::start() else { return };
+    let spdk = Spdk::start();
     spdk.serve();
     engine(|engine| async move {
         let variants = [
@@ -128,8 +123,9 @@ fn every_kind_of_io_reaches_an_spdk_target() {
 }
 
 #[test]
+#[ignore = "needs SPDK_DIR"]
 fn sessions_with_an_spdk_target_are_restored_and_namespaces_followed() {
-    let Some(spdk) = Spdk::start() else { return };
+    let spdk = Spdk::start();
     spdk.serve();
     engine(|engine| async move {
         let times = json!({ "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1 });
@@ -154,8 +150,9 @@ fn sessions_with_an_spdk_target_are_restored_and_namespaces_followed() {
 }
 
 #[test]
+#[ignore = "needs SPDK_DIR"]
 fn several_paths_to_an_spdk_target() {
-    let Some(spdk) = Spdk::start() else { return };
+    let spdk = Spdk::start();
     spdk.serve();
     engine(|engine| async move {
         let paths = Paths::serve(&engine, async |method: &str, params| spdk.rpc(method, params)).await;
@@ -165,8 +162,9 @@ fn several_paths_to_an_spdk_target() {
 }
 
 #[test]
+#[ignore = "needs SPDK_DIR"]
 fn an_spdk_target_aborts_what_is_overdue() {
-    let Some(spdk) = Spdk::start() else { return };
+    let spdk = Spdk::start();
     spdk.serve();
     spdk.rpc("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 1 }));
     let hour = 3_600_000_000_u64;

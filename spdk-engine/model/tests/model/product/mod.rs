@@ -125,19 +125,19 @@ fn write_intent_bits_and_a_takeover() {
 }
 
 #[test]
-#[ignore = "minutes; make model"]
+#[ignore = "needs minutes of model checking"]
 fn write_intent_bits_and_time() {
     holds(Bounds { reads: 1, times: 1, ..BITS }, &[Happened::Left, Happened::OpenedWithoutAll]);
 }
 
 #[test]
-#[ignore = "a minute; make model"]
+#[ignore = "needs minutes of model checking"]
 fn a_connection_that_breaks() {
     holds(Bounds { breaks: 1, ..BASE }, &[Happened::Replayed, Happened::Left]);
 }
 
 #[test]
-#[ignore = "a minute; make model"]
+#[ignore = "needs minutes of model checking"]
 fn three_members() {
     holds(Bounds { replicas: 3, members: 3, ..BASE }, &[Happened::Left, Happened::Joined, Happened::OpenedWithoutAll]);
 }

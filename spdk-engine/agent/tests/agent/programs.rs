@@ -1,0 +1,34 @@
+//! The binaries that these tests start.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A binary of this workspace, from the build that this test binary belongs to.
+pub fn built(name: &str) -> PathBuf {
+    let path = std::env::current_exe().unwrap().parent().unwrap().with_file_name(name);
+    assert!(path.exists(), "{} is not built; run `make programs`", path.display());
+    path
+}
+
+pub fn engine() -> PathBuf {
+    built("addax-engine")
+}
+
+/// The target of upstream SPDK.
+pub fn spdk_tgt() -> PathBuf {
+    let tree = std::env::var_os("SPDK_DIR").expect("this test needs SPDK_DIR to name a built SPDK tree");
+    Path::new(&tree).join("build/bin/spdk_tgt")
+}
+
+/// Writes to subsystem `nqn` for a second as `host`, with `depth` writes in flight. Returns whether the target allowed it.
+pub async fn can_write(target: SocketAddr, nqn: &str, host: &str, depth: &str) -> bool {
+    let mut command = tokio::process::Command::new(built("addax-perf"));
+    command.args(["run", "--target", &target.to_string(), "--nqn", nqn, "--host-nqn", host, "--qd", depth]);
+    command.args(["--rw", "randwrite", "--bs", "64k", "--time", "1s", "--no-pin", "--ctrl-loss-timeout", "5s"]);
+    let output = tokio::time::timeout(Duration::from_secs(90), command.kill_on_drop(true).output());
+    let output = output.await.unwrap().unwrap();
+    // Exit code 3 means an I/O error or no connection.
+    assert!(matches!(output.status.code(), Some(0 | 3)), "{output:?}");
+    output.status.success()
+}
