@@ -7,6 +7,9 @@
 //!
 //! *When things fail.* Every write is under the version that was read. A Secret that is missing, damaged or long overdue is made
 //! anew; until that is announced, API servers do without the webhooks.
+//!
+//! *Wrong clocks.* A certificate that is not valid when it is needed is replaced, and a rotation date too far in the future is
+//! corrected. All writers judge this by the API server's clock, so that writers with different clocks do not undo each other's work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,6 +17,7 @@ use std::time::Duration;
 use addax_api::NAMESPACE;
 use addax_api::conversion::DEFINITION;
 use addax_api::kubernetes::WEBHOOK;
+use jiff::fmt::rfc2822::DateTimeParser;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
@@ -34,8 +38,12 @@ use crate::queue::delay;
 
 /// Between rotations. A certificate is valid for four: one in each place, and one for being late.
 const PERIOD: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// How often the date is looked at.
-pub(crate) const LOOK: Duration = Duration::from_secs(3600);
+/// Interval at which the dates are checked. It bounds how long a certificate stays invalid after a clock was corrected.
+pub(crate) const LOOK: Duration = Duration::from_secs(60);
+/// Largest difference from the API server's clock at which the local clock, which is more precise, is used.
+const SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);
+/// A certificate is valid from this long before it is issued, because another clock may be behind.
+const BACKDATE: SignedDuration = SignedDuration::from_hours(24);
 /// Of one round of reading and writing.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -78,9 +86,25 @@ impl Entries {
             wanted.iter().all(|name| names.contains(name)) && self.acceptor("tls").and(self.acceptor("next")).is_some();
         names.extend(wanted.iter().cloned());
         let names = Vec::from_iter(names);
+        let is_valid = |key: &str, times: &[Timestamp]| times.iter().all(|time| is_valid_at(&self.text(key), *time));
+        let next_due = now.checked_add(PERIOD)?;
+        let latest_due = next_due.checked_add(BACKDATE)?;
         let (previous, shown) = match self.text("rotate-at").parse::<Timestamp>().ok().filter(|_| is_whole) {
-            Some(due) if now < due => return Ok(None),
-            Some(due) if now.duration_since(due) < PERIOD => (self.text("tls.crt"), self.pair("next")),
+            Some(due)
+                if now < due
+                    && due <= latest_due
+                    && is_valid("tls.crt", &[now, due])
+                    && is_valid("next.crt", &[due]) =>
+            {
+                return Ok(None);
+            }
+            // Only the schedule is wrong. Keeping the current certificate interrupts no connection.
+            Some(due) if now < due && is_valid("tls.crt", &[now, next_due]) => {
+                (self.text("previous.crt"), self.pair("tls"))
+            }
+            Some(due) if now.duration_since(due) < PERIOD && is_valid("next.crt", &[now, next_due]) => {
+                (self.text("tls.crt"), self.pair("next"))
+            }
             _ => (String::new(), make(&names, now)?),
         };
         let next = make(&names, now)?;
@@ -91,7 +115,7 @@ impl Entries {
             ("next.crt", next.0),
             ("next.key", next.1),
             ("names", names.join(" ")),
-            ("rotate-at", now.checked_add(PERIOD)?.to_string()),
+            ("rotate-at", next_due.to_string()),
         ];
         let mut new = Self(entries.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))).into());
         new.0.insert("ca.crt".to_owned(), ByteString(new.trusted().into_bytes()));
@@ -103,8 +127,7 @@ impl Entries {
 fn make(names: &[String], now: Timestamp) -> Result<(String, String), Failure> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, "addax");
-    // Another clock may be behind.
-    params.not_before = std::time::SystemTime::from(now.checked_sub(SignedDuration::from_hours(24))?).into();
+    params.not_before = std::time::SystemTime::from(now.checked_sub(BACKDATE)?).into();
     params.not_after = std::time::SystemTime::from(now.checked_add(PERIOD * 4)?).into();
     let key = KeyPair::generate()?;
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
@@ -147,12 +170,32 @@ pub(super) async fn keep(
     tokio::join!(futures::future::join_all(watches), rounds);
 }
 
+/// Whether a certificate, in PEM, is valid at `time`.
+pub fn is_valid_at(certificate: &str, time: Timestamp) -> bool {
+    let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()) else { return false };
+    pem.parse_x509().is_ok_and(|certificate| {
+        let validity = certificate.validity();
+        (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&time.as_second())
+    })
+}
+
+/// The current time, taken from the API server if the local clock disagrees with it.
+async fn cluster_time(client: &Client) -> Result<Timestamp, Failure> {
+    let response = client.send(http::Request::get("/version").body(Vec::new().into())?).await?;
+    let header = response.headers().get(http::header::DATE);
+    let server = header.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
+    let local = Timestamp::now();
+    let Some(server) = server.filter(|server| server.duration_since(local).abs() > SKEW_MAX) else { return Ok(local) };
+    tracing::warn!(%local, %server, "this node's clock differs from the API server's; certificates follow the API server's");
+    Ok(server)
+}
+
 /// The entries of a Secret, made or rotated first if that is due.
 pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Result<Entries, Failure> {
     let (secrets, params) = (Api::<Secret>::namespaced(client.clone(), NAMESPACE), PostParams::default());
     let mut secret = secrets.get_opt(name).await?.unwrap_or_default();
     let entries = Entries(secret.data.take().unwrap_or_default());
-    let Some(new) = entries.renewed(names, Timestamp::now())? else { return Ok(entries) };
+    let Some(new) = entries.renewed(names, cluster_time(client).await?)? else { return Ok(entries) };
     secret.data = Some(new.0.clone());
     match secret.metadata.name.replace(name.to_owned()) {
         Some(_) => secrets.replace(name, &params, &secret).await?,
@@ -204,5 +247,44 @@ mod tests {
         let mut damaged = first;
         damaged.0.remove("next.key");
         assert!(damaged.renewed(&names, now).unwrap().is_some());
+    }
+
+    #[test]
+    fn after_any_clock_jump_the_certificates_are_valid_and_rotate_on_schedule() {
+        let (names, now) = (["a".to_owned()], Timestamp::now());
+        let settle = |entries: Entries, time| entries.renewed(&names, time).unwrap().unwrap_or(entries);
+        for days in [-4000, -365, -100, -45, -2, 2, 31, 45, 61, 365, 4000] {
+            let wrong = now + SignedDuration::from_hours(24 * days);
+            for first in [now, wrong] {
+                let mut entries = settle(settle(Entries::default(), first), wrong);
+                for time in (0..12).map(|step| now + PERIOD / 4 * step) {
+                    entries = settle(entries, time);
+                    assert!(is_valid_at(&entries.text("tls.crt"), time), "{days} days, at {time}");
+                    assert!(entries.text("ca.crt").contains(&entries.text("tls.crt")));
+                    assert!(entries.text("rotate-at").parse::<Timestamp>().unwrap() <= time + PERIOD + BACKDATE);
+                    assert!(entries.renewed(&names, time).unwrap().is_none(), "{days} days, at {time}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_rotation_date_in_the_far_future_is_corrected_without_replacing_the_certificate() {
+        let (names, now) = (["a".to_owned()], Timestamp::now());
+        let mut entries = Entries::default().renewed(&names, now).unwrap().unwrap();
+        entries.0.insert("rotate-at".to_owned(), ByteString(Timestamp::MAX.to_string().into_bytes()));
+        let corrected = entries.renewed(&names, now).unwrap().unwrap();
+        assert_eq!(corrected.pair("tls"), entries.pair("tls"));
+        assert_eq!(corrected.text("rotate-at"), (now + PERIOD).to_string());
+    }
+
+    #[tokio::test]
+    async fn the_clock_of_the_api_server_overrides_a_wrong_local_one() {
+        let service = tower::service_fn(async |_| {
+            let response = http::Response::builder().header(http::header::DATE, "Sat, 01 Jan 2000 00:00:00 GMT");
+            response.body(kube::client::Body::empty())
+        });
+        let time = cluster_time(&Client::new(service, NAMESPACE)).await.unwrap();
+        assert_eq!(time.to_string(), "2000-01-01T00:00:00Z");
     }
 }

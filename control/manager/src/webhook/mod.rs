@@ -7,7 +7,7 @@
 //! *When things fail.* An object that a decision needs and that cannot be read counts as absent, which refuses nothing. An API
 //! server that reaches no webhook admits all that the schemas allow.
 
-pub(crate) mod certificate;
+pub mod certificate;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
