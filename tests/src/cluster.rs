@@ -413,6 +413,16 @@ impl LocalCluster {
         Ok(all)
     }
 
+    /// Replaces the store of the stopped API server with a backup, as an operator does on purpose.
+    ///
+    /// # Errors
+    /// When a file cannot be written.
+    pub fn restore_store(&self, backup: &Path) -> Result<()> {
+        fs::copy(backup, self.dir().join("api/objects.log"))?;
+        // The API server would prefer its newer second copy.
+        Ok(fs::remove_file(self.dir().join("api/objects.log.copy"))?)
+    }
+
     /// The file that is the first disk of a node.
     pub fn disk_file(&self, node: &str) -> PathBuf {
         self.dir().join("nodes").join(node).join("disks/disk-1")

@@ -257,7 +257,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     let last = cluster.wait("restored", "without node-3's copy", |found| in_sync(found).len() == 2).unwrap();
     cluster.cli(&["volume", "detach", "restored"]).unwrap();
     cluster.cli(&["down"]).unwrap();
-    std::fs::copy(&backup, &objects).unwrap();
+    cluster.restore_store(&backup).unwrap();
     timeline.tell("written without node-3, and restored");
 
     // Only the copy that missed it is there.

@@ -1,26 +1,40 @@
-//! The data file: opening, the flusher's loop, compaction. Format in [`super::log`].
+//! The data file and its second copy: opening, salvage, the flusher's loop, compaction. Format in [`super::log`].
 //!
-//! Only the flusher thread touches the file after it is opened. A lock file beside it keeps a second process away.
+//! Only the flusher thread touches the files after they are opened. A lock file keeps a second process away.
+//!
+//! The second copy, `<data file>.copy`, receives each frame before the commit is acknowledged, but it is synced lazily so that a
+//! commit waits for only one sync. A failure to write the copy never fails a commit; the copy is rewritten later.
 
 use std::{
-    fs::{File, OpenOptions, TryLockError},
-    io::{Seek, SeekFrom, Write},
-    os::unix::fs::OpenOptionsExt,
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions, TryLockError},
+    io::{self, ErrorKind, Seek, SeekFrom, Write},
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::{Arc, PoisonError},
+    time::{Duration, Instant},
 };
 
 use serde_json::Value;
 
 use super::{
-    Key, Shared, StoreError,
+    Key, Salvage, SalvageHook, Shared, StoreError,
     log::{self, FILE_MAGIC, FrameKind, PAYLOAD_BYTES_MAX},
     open_error,
+    salvage::{self, Damage},
     state::{Staged, State, stamp},
 };
 
-/// Payload size at which a compaction starts the next base frame.
-const BASE_PAYLOAD_BYTES: usize = 1 << 20;
+/// Minimum time between two syncs of the second copy.
+const COPY_SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a failed attempt to rewrite the files is repeated.
+const REWRITE_BACKOFF: Duration = Duration::from_secs(60);
+/// A salvage skips this many revisions, because running clients may have seen revisions that were lost. Their watches expire
+/// and their conditional writes fail, so they read every object again.
+const REVISION_GAP: u64 = 1_000_000_000;
+/// The unit in which a file with unreadable sectors is read.
+const SECTOR_BYTES: usize = 4096;
+const EIO: i32 = 5;
 
 /// The open data file.
 #[derive(Debug)]
@@ -31,28 +45,95 @@ pub(super) struct DataFile {
     good_bytes: u64,
     /// Length right after the last compaction.
     base_bytes: u64,
+    /// The second copy; `None` after a write to it has failed.
+    copy: Option<File>,
+    copy_synced: Instant,
+    /// The earliest time at which a missing file is rewritten.
+    next_rewrite: Instant,
     /// Held for its lock alone.
     _lock: File,
 }
 
 impl DataFile {
-    /// Opens or creates the file and loads it into `state`.
-    pub(super) fn open(path: &Path, state: &mut State) -> Result<Self, StoreError> {
+    /// Opens, creates or salvages the file, and loads it into `state`.
+    pub(super) fn open(
+        path: &Path,
+        state: &mut State,
+        hook: SalvageHook,
+    ) -> Result<(Self, Option<Salvage>), StoreError> {
         let lock = lock(path)?;
         let io = |source| open_error(path, source);
-        if !path.try_exists().map_err(io)? {
-            write_base(path, &[], 0).and_then(|()| rename_base(path)).map_err(io)?;
-        }
+        let copy_path = beside(path, "copy");
+        let (found, copy) = (read(path)?, read(&copy_path)?);
+        let (bytes, scan, salvaged) = match salvage::check(found.as_deref(), copy.as_deref()) {
+            Ok(scan) => (found.unwrap_or_default(), scan, None),
+            Err(Damage::Missing) if copy.is_none() => {
+                let bytes = encode_base([], 0).map_err(io)?;
+                replace(path, &bytes).map_err(io)?;
+                let scan = log::scan(&bytes)?;
+                (bytes, scan, None)
+            }
+            Err(damage) => {
+                let (found, copy) = (found.unwrap_or_default(), copy.as_deref().unwrap_or_default());
+                let (bytes, salvaged) = salvage_file(path, damage, &found, copy, hook)?;
+                let scan = log::scan(&bytes)?;
+                (bytes, scan, Some(salvaged))
+            }
+        };
         let mut file = OpenOptions::new().read(true).write(true).open(path).map_err(io)?;
-        let bytes = std::fs::read(path).map_err(io)?;
-        let scan = log::scan(&bytes)?;
-        let base_bytes = load(scan.frames, state)?;
+        let (good_bytes, base_bytes) = (scan.good_bytes as u64, load(scan.frames, state)?);
         if scan.good_bytes < bytes.len() {
             tracing::warn!(cut_bytes = bytes.len() - scan.good_bytes, "cutting the torn tail of the data file");
-            file.set_len(scan.good_bytes as u64).and_then(|()| file.sync_all()).map_err(io)?;
+            file.set_len(good_bytes).map_err(io)?;
         }
-        file.seek(SeekFrom::Start(scan.good_bytes as u64)).map_err(io)?;
-        Ok(Self { path: path.to_owned(), file, good_bytes: scan.good_bytes as u64, base_bytes, _lock: lock })
+        // A killed process may have left its last frame in the page cache. The copy must not get ahead of the disk.
+        file.sync_all().and_then(|()| file.seek(SeekFrom::Start(good_bytes))).map_err(io)?;
+        let now = Instant::now();
+        let mut this = Self {
+            path: path.to_owned(),
+            file,
+            good_bytes,
+            base_bytes,
+            copy: None,
+            copy_synced: now,
+            next_rewrite: now,
+            _lock: lock,
+        };
+        // A salvage has already kept the old copy.
+        this.resume_copy(&bytes[..scan.good_bytes], copy.as_deref().filter(|_| salvaged.is_none()));
+        Ok((this, salvaged))
+    }
+
+    /// Brings the second copy, which contains `found`, up to `bytes`.
+    fn resume_copy(&mut self, bytes: &[u8], found: Option<&[u8]>) {
+        let path = beside(&self.path, "copy");
+        let append = |missing| {
+            let mut copy = OpenOptions::new().append(true).open(&path)?;
+            copy.write_all(missing).map(|()| copy)
+        };
+        let keep_and_replace = || {
+            let kept = keep(&path)?;
+            tracing::warn!(kept = %kept.display(), "the second copy differs from the intact data file and is rewritten");
+            replace(&path, bytes)
+        };
+        self.set_copy(match found {
+            Some(found) => bytes.strip_prefix(found).map_or_else(keep_and_replace, append),
+            None => replace(&path, bytes),
+        });
+    }
+
+    fn set_copy(&mut self, copy: io::Result<File>) {
+        if let Err(error) = &copy {
+            tracing::warn!(%error, "cannot write the second copy of the data file; it is out of date until a retry succeeds");
+            self.next_rewrite = Instant::now() + REWRITE_BACKOFF;
+        }
+        self.copy = copy.ok();
+    }
+
+    fn with_copy(&mut self, operation: impl FnOnce(&mut File) -> io::Result<()>) {
+        if let Some(mut copy) = self.copy.take() {
+            self.set_copy(operation(&mut copy).map(|()| copy));
+        }
     }
 
     /// Makes staged changes durable and publishes them, until the store is closed.
@@ -69,8 +150,13 @@ impl DataFile {
                 state.take_staged()
             };
             self.flush(shared, split(batch));
+            if self.copy_synced.elapsed() >= COPY_SYNC_INTERVAL {
+                self.with_copy(|copy| copy.sync_data());
+                self.copy_synced = Instant::now();
+            }
             self.compact_if_due(shared);
         }
+        self.with_copy(|copy| copy.sync_data());
         // Wake watchers so that they see the end.
         shared.published.send_modify(|_| ());
     }
@@ -103,10 +189,11 @@ impl DataFile {
         // After a failed sync the kernel may have dropped the pages: nothing more can be known about the file.
         self.file.sync_data().map_err(|error| StoreError::Failed(format!("syncing the data file failed: {error}")))?;
         self.good_bytes += frame.len() as u64;
+        self.with_copy(|copy| copy.write_all(frame));
         Ok(())
     }
 
-    fn undo_write(&mut self, error: &std::io::Error) -> StoreError {
+    fn undo_write(&mut self, error: &io::Error) -> StoreError {
         let undone = self
             .file
             .set_len(self.good_bytes)
@@ -118,11 +205,16 @@ impl DataFile {
         }
     }
 
+    /// Rewrites both files when the log has grown, and when one of them was deleted or could not be written.
     fn compact_if_due(&mut self, shared: &Shared) {
+        let copy_path = beside(&self.path, "copy");
+        let is_incomplete = self.copy.is_none() || !self.path.exists() || !copy_path.exists();
+        let must_rewrite = is_incomplete && Instant::now() >= self.next_rewrite;
         let (due, live, revision) = {
             let state = shared.lock();
             let log_bytes = self.good_bytes - self.base_bytes;
-            let due = state.failed.is_none() && log_bytes > state.compact_bytes_min().max(4 * state.live_bytes);
+            let has_grown = log_bytes > state.compact_bytes_min().max(4 * state.live_bytes);
+            let due = state.failed.is_none() && (has_grown || must_rewrite);
             let live: Vec<(Key, u64, Arc<Value>)> = if due {
                 state.objects.iter().map(|(key, entry)| (key.clone(), entry.revision, entry.value.clone())).collect()
             } else {
@@ -134,27 +226,107 @@ impl DataFile {
             return;
         }
         self.base_bytes = self.good_bytes;
-        if let Err(error) = write_base(&self.path, &live, revision) {
-            // The old file is whole and in use; compaction is tried again when the log has grown as much once more.
-            tracing::warn!(%error, "compacting the data file failed");
-            return;
-        }
-        if let Err(error) = self.switch_to_base() {
+        let objects = live.iter().map(|(key, revision, value)| (key, *revision, value.as_ref()));
+        let written = encode_base(objects, revision).and_then(|bytes| Ok((write_new(&self.path, &bytes)?, bytes)));
+        let (file, bytes) = match written {
+            Ok(written) => written,
+            Err(error) => {
+                // The old file is whole and in use; compaction is tried again when the log has grown as much once more.
+                tracing::warn!(%error, "compacting the data file failed");
+                self.next_rewrite = Instant::now() + REWRITE_BACKOFF;
+                return;
+            }
+        };
+        if let Err(error) = rename_new(&self.path) {
             // The old file may or may not come back after a crash, so a write to either could be lost.
             let why = format!("switching to the compacted data file failed: {error}");
             tracing::error!(why, "data file");
             shared.lock().failed = Some(why);
+            return;
+        }
+        (self.file, self.good_bytes, self.base_bytes) = (file, bytes.len() as u64, bytes.len() as u64);
+        self.set_copy(replace(&copy_path, &bytes));
+    }
+}
+
+/// Replaces the data file with the objects that can be recovered, and returns its new contents.
+///
+/// The old files get second names first, and the replacement is one rename that already includes the hook's changes. After an
+/// error or a crash, the next start therefore finds either the old files or the finished salvage.
+fn salvage_file(
+    path: &Path,
+    damage: Damage,
+    file: &[u8],
+    copy: &[u8],
+    hook: SalvageHook,
+) -> Result<(Vec<u8>, Salvage), StoreError> {
+    if salvage::is_other_format(file, copy) {
+        return Err(StoreError::OtherFormat(path.display().to_string()));
+    }
+    let failed = |source| StoreError::Salvage {
+        path: path.display().to_string(),
+        damage: damage.clone(),
+        source: Arc::new(source),
+    };
+    let recovered = salvage::recover(file, copy);
+    let parsed = |(key, record): (Key, log::Record)| Some((key, serde_json::from_slice(&record.value?).ok()?));
+    let mut objects: BTreeMap<Key, Value> = recovered.records.into_iter().filter_map(parsed).collect();
+    let old = [path.to_owned(), beside(path, "copy")].into_iter().filter(|old| old.exists());
+    let salvaged = Salvage {
+        path: path.to_owned(),
+        damage: damage.clone(),
+        objects: objects.len(),
+        is_from_intact_copy: recovered.is_from_intact_copy,
+        kept: old.map(|old| keep(&old)).collect::<Result<_, _>>().map_err(failed)?,
+    };
+    hook(&mut objects, &salvaged);
+    let first = recovered.revision + REVISION_GAP;
+    let numbered = objects.iter().zip(first..).map(|((key, value), revision)| (key, revision, value));
+    let bytes = encode_base(numbered, first + objects.len() as u64).map_err(failed)?;
+    replace(path, &bytes).map_err(failed)?;
+    tracing::error!("{salvaged}");
+    Ok((bytes, salvaged))
+}
+
+/// Gives a file that is about to be replaced a second name, `<name>.damaged-<number>`, and returns it.
+fn keep(path: &Path) -> io::Result<PathBuf> {
+    let inode = fs::metadata(path)?.ino();
+    for number in 1.. {
+        let kept = beside(path, &format!("damaged-{number}"));
+        match fs::metadata(&kept) {
+            // An earlier attempt failed after this step.
+            Ok(found) if found.ino() == inode => return Ok(kept),
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                // A link needs no space and no readable sectors, but not every file system has links.
+                fs::hard_link(path, &kept)
+                    .or_else(|_| fs::copy(path, &kept).and_then(|_| File::open(&kept)?.sync_all()))?;
+                return sync_directory(path).map(|()| kept);
+            }
+            Err(error) => return Err(error),
         }
     }
+    Err(ErrorKind::AlreadyExists.into())
+}
 
-    /// Puts the compacted file in the place of the old one.
-    fn switch_to_base(&mut self) -> std::io::Result<()> {
-        rename_base(&self.path)?;
-        self.file = OpenOptions::new().read(true).write(true).open(&self.path)?;
-        self.good_bytes = self.file.seek(SeekFrom::End(0))?;
-        self.base_bytes = self.good_bytes;
-        Ok(())
+/// The contents of a file, with zeros in place of unreadable sectors; `None` if it does not exist.
+fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
+    let by_sector = || {
+        let file = File::open(path)?;
+        let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
+        for (sector, offset) in bytes.chunks_mut(SECTOR_BYTES).zip((0..).step_by(SECTOR_BYTES)) {
+            // The checksums report the damage.
+            let _ = file.read_exact_at(sector, offset);
+        }
+        Ok(bytes)
+    };
+    match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.raw_os_error() == Some(EIO) => by_sector(),
+        result => result,
     }
+    .map(Some)
+    .map_err(|source| open_error(path, source))
 }
 
 /// Takes the lock file beside the data file.
@@ -180,33 +352,46 @@ fn beside(path: &Path, extension: &str) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Writes a file beside the data file that holds only the live objects.
-fn write_base(path: &Path, live: &[(Key, u64, Arc<Value>)], revision: u64) -> std::io::Result<()> {
-    let temporary = beside(path, "new");
-    // Secrets are in it: for the owner's eyes only.
-    let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
+/// The contents of a data file that holds only these objects, each with its revision.
+fn encode_base<'a>(objects: impl IntoIterator<Item = (&'a Key, u64, &'a Value)>, revision: u64) -> io::Result<Vec<u8>> {
     let mut out = FILE_MAGIC.to_vec();
-    let mut payload = Vec::new();
-    for (key, revision, value) in live {
-        log::encode_record(&mut payload, *revision, key, Some(&serde_json::to_vec(value.as_ref())?));
-        if payload.len() >= BASE_PAYLOAD_BYTES {
-            log::encode_frame(&mut out, FrameKind::Base, *revision, &payload);
-            payload.clear();
-        }
-    }
-    if !payload.is_empty() {
+    // One frame for each object, so that a damaged byte costs only that object.
+    for (key, revision, value) in objects {
+        let mut payload = Vec::new();
+        log::encode_record(&mut payload, revision, key, Some(&serde_json::to_vec(value)?));
         log::encode_frame(&mut out, FrameKind::Base, revision, &payload);
     }
     log::encode_frame(&mut out, FrameKind::End, revision, &[]);
-    file.write_all(&out)?;
-    file.sync_all()?;
-    Ok(())
+    Ok(out)
 }
 
-/// Puts the file written by [`write_base`] in the data file's place, durably.
-fn rename_base(path: &Path) -> std::io::Result<()> {
-    std::fs::rename(beside(path, "new"), path)?;
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+/// Replaces a file atomically and durably. The returned file is positioned at its end.
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<File> {
+    let file = write_new(path, bytes)?;
+    rename_new(path).map(|()| file)
+}
+
+/// Writes and syncs `<path>.new`.
+fn write_new(path: &Path, bytes: &[u8]) -> io::Result<File> {
+    let temporary = beside(path, "new");
+    // Secrets are in it: for the owner's eyes only.
+    let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
+    if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
+        // The file system is probably full, and the partial file would take the space that commits need.
+        let _ = fs::remove_file(&temporary);
+        return Err(error);
+    }
+    Ok(file)
+}
+
+/// Renames the file written by [`write_new`] to `path`, durably.
+fn rename_new(path: &Path) -> io::Result<()> {
+    fs::rename(beside(path, "new"), path)?;
+    sync_directory(path)
+}
+
+fn sync_directory(of: &Path) -> io::Result<()> {
+    let directory = of.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(directory)?.sync_all()
 }
 

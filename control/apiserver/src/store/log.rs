@@ -14,6 +14,7 @@
 //!
 //! When things fail: a bad frame with nothing readable behind it is a torn tail, and is cut. A bad frame with a good one
 //! behind it, or a damaged base, is corruption: [`scan`] refuses, because cutting there would lose acknowledged writes.
+//! [`intact_frames`] finds what can still be read in such a file.
 
 use crc_fast::{CrcAlgorithm, checksum};
 
@@ -151,6 +152,12 @@ pub fn scan(bytes: &[u8]) -> Result<Scan, StoreError> {
 
 fn corrupt(offset: usize, what: &str) -> StoreError {
     StoreError::Corrupt { offset_bytes: offset as u64, what: what.to_owned() }
+}
+
+/// Every frame with valid checksums, wherever it is in `bytes`.
+pub fn intact_frames(bytes: &[u8]) -> impl Iterator<Item = Frame> {
+    let starts = (0..bytes.len()).filter(|&at| bytes[at..].starts_with(&FRAME_MAGIC));
+    starts.filter_map(|at| Some(decode_frame(&bytes[at..])?.0))
 }
 
 /// The offset of the first good frame after the bad one at `bad`.

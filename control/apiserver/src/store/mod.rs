@@ -17,21 +17,25 @@
 //!
 //! *When things fail.* A failed write is rolled back by truncation and reported to its writers; the store goes on. A
 //! failed sync, or a failed rollback, leaves the file unknown: every later write is refused until the store is reopened.
+//! A data file that is corrupt, missing or older than its second copy is salvaged when it is opened: see [`Salvage`].
 
 mod file;
 mod key;
 pub mod log;
+mod salvage;
 mod state;
 #[cfg(test)]
 mod tests;
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     thread::JoinHandle,
 };
 
 pub use key::{Key, Scope};
+pub use salvage::Damage;
 use serde_json::Value;
 use state::{Staged, State};
 use tokio::sync::{oneshot, watch};
@@ -73,12 +77,28 @@ pub enum StoreError {
     #[error("the store refuses writes until it is reopened: {0}")]
     Failed(String),
     /// The data file is damaged.
-    #[error("data file is damaged at byte {offset_bytes}: {what}; restore it from a copy")]
+    #[error("data file is damaged at byte {offset_bytes}: {what}")]
     Corrupt {
         /// Where in the file.
         offset_bytes: u64,
         /// What is wrong there.
         what: String,
+    },
+    /// The data file has a format version that this release does not know.
+    #[error("data file {0} has an unknown format version; start the release of Addax that wrote it")]
+    OtherFormat(String),
+    /// The data file is damaged, and the salvaged objects cannot be written.
+    #[error(
+        "data file {path} {damage}, and its replacement cannot be written: {source}; no data was discarded; \
+         free some space on its file system or correct that error, then start again"
+    )]
+    Salvage {
+        /// The data file.
+        path: String,
+        /// What is wrong with it.
+        damage: Damage,
+        /// The system's error.
+        source: Arc<std::io::Error>,
     },
     /// The data file cannot be opened.
     #[error("cannot open data file {path}: {source}")]
@@ -148,6 +168,41 @@ pub struct Listing {
     pub entries: Vec<(Key, Entry)>,
 }
 
+/// The report of a salvage, which replaces a damaged data file with the objects that could be recovered.
+#[derive(Debug, Clone)]
+pub struct Salvage {
+    /// The data file.
+    pub path: PathBuf,
+    /// What was wrong with it.
+    pub damage: Damage,
+    /// Number of recovered objects.
+    pub objects: usize,
+    /// Whether the second copy was intact and up to date. Otherwise objects may be missing or out of date.
+    pub is_from_intact_copy: bool,
+    /// The new names of the old data file and the old second copy.
+    pub kept: Vec<PathBuf>,
+}
+
+impl std::fmt::Display for Salvage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let source = match self.is_from_intact_copy {
+            true => "from the intact second copy",
+            false => "from the readable parts of both copies, so objects may be missing or out of date",
+        };
+        let kept: Vec<_> = self.kept.iter().map(|path| path.display().to_string()).collect();
+        let (path, kept) = (self.path.display(), kept.join(" and "));
+        write!(
+            f,
+            "The API server's data file {path} {}. {} objects were recovered {source}. ",
+            self.damage, self.objects
+        )?;
+        write!(f, "The previous contents are kept in {kept}.")
+    }
+}
+
+/// Changes the recovered objects before they become durable, so that a crash cannot separate its changes from the salvage.
+pub type SalvageHook = fn(&mut BTreeMap<Key, Value>, &Salvage);
+
 /// Limits and thresholds, with defaults fit for a single machine.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
@@ -157,12 +212,19 @@ pub struct StoreOptions {
     pub history_bytes_max: usize,
     /// The file is compacted when its log part is larger than this and than four times the live objects.
     pub compact_bytes_min: u64,
+    /// Called during a salvage.
+    pub on_salvage: SalvageHook,
 }
 
 impl Default for StoreOptions {
     /// In memory an object takes several times its JSON: the history tens of MiB at most.
     fn default() -> Self {
-        Self { history_events_max: 4096, history_bytes_max: 16 << 20, compact_bytes_min: 8 << 20 }
+        Self {
+            history_events_max: 4096,
+            history_bytes_max: 16 << 20,
+            compact_bytes_min: 8 << 20,
+            on_salvage: |_, _| {},
+        }
     }
 }
 
@@ -187,21 +249,22 @@ impl Shared {
 pub struct Store {
     shared: Arc<Shared>,
     flusher: Mutex<Option<JoinHandle<()>>>,
+    salvage: Option<Salvage>,
 }
 
 impl Store {
     /// A store that lives in memory only.
     pub fn in_memory(options: StoreOptions) -> Self {
-        Self { shared: shared(State::new(options, false)), flusher: Mutex::new(None) }
+        Self { shared: shared(State::new(options, false)), flusher: Mutex::new(None), salvage: None }
     }
 
-    /// Opens the data file, creating it when it does not exist. A torn tail is cut.
+    /// Opens the data file, creating it when neither it nor its second copy exists. A torn tail is cut, and damage is salvaged.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`], [`StoreError::InUse`] or [`StoreError::Open`].
+    /// [`StoreError::Salvage`], [`StoreError::OtherFormat`], [`StoreError::Corrupt`], [`StoreError::InUse`] or [`StoreError::Open`].
     pub fn open(path: &Path, options: StoreOptions) -> Result<Self, StoreError> {
-        let mut state = State::new(options, true);
-        let file = file::DataFile::open(path, &mut state)?;
+        let (hook, mut state) = (options.on_salvage, State::new(options, true));
+        let (file, salvage) = file::DataFile::open(path, &mut state, hook)?;
         let shared = shared(state);
         let flusher = std::thread::Builder::new()
             .name("apiserver-store".to_owned())
@@ -210,7 +273,12 @@ impl Store {
                 move || file.flush_loop(&shared)
             })
             .map_err(|source| open_error(path, source))?;
-        Ok(Self { shared, flusher: Mutex::new(Some(flusher)) })
+        Ok(Self { shared, flusher: Mutex::new(Some(flusher)), salvage })
+    }
+
+    /// The salvage that took place when the store was opened, if any.
+    pub fn salvage(&self) -> Option<&Salvage> {
+        self.salvage.as_ref()
     }
 
     /// The published object at the key.

@@ -167,32 +167,167 @@ fn a_failed_write_is_taken_back_as_if_never_made() {
     assert_eq!(state.take_staged()[0].revision, 1);
 }
 
-#[test]
-fn a_damaged_middle_is_refused_and_a_torn_tail_is_cut() {
+/// The contents of a data file and of its second copy; `None` is a missing file.
+type Files = [Option<Vec<u8>>; 2];
+
+const NAMES: [&str; 2] = ["data", "data.copy"];
+
+/// The files of a store with a compacted base and a log, the model of its objects, and a backup from before the compaction.
+fn history() -> (Vec<u8>, Model, Vec<u8>) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
-    run(async {
-        let store = Store::open(&path, StoreOptions::default()).unwrap();
-        for n in 0..3 {
-            store.commit(key(&n.to_string()), Expect::Absent, Some(object(n))).await.unwrap();
-        }
-    });
-    let good = std::fs::read(&path).unwrap();
-    let first_log = FILE_MAGIC.len() + HEADER_BYTES;
-    let mut damaged = good.clone();
-    damaged[first_log + HEADER_BYTES + 3] ^= 1;
-    std::fs::write(&path, &damaged).unwrap();
-    let refused = Store::open(&path, StoreOptions::default()).unwrap_err();
-    assert!(
-        matches!(refused, StoreError::Corrupt { offset_bytes, .. } if offset_bytes == first_log as u64),
-        "{refused}"
-    );
-
-    let mut torn = good.clone();
-    *torn.last_mut().unwrap() ^= 1;
-    std::fs::write(&path, &torn).unwrap();
     let store = Store::open(&path, StoreOptions::default()).unwrap();
-    assert_eq!(payloads(&store).len(), 2);
+    let put = |name: &str, payload: Option<u64>| {
+        let expect = store.get(&key(name)).map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
+        run(store.commit(key(name), expect, payload.map(object))).unwrap();
+    };
+    ["a", "b", "c", "deleted"].into_iter().for_each(|name| put(name, Some(1)));
+    let backup = std::fs::read(&path).unwrap();
+    put("deleted", None);
+    // A file that is deleted while the store is open is rewritten, which also compacts it.
+    std::fs::remove_file(&path).unwrap();
+    [("b", Some(2)), ("b", Some(3)), ("c", None), ("d", Some(4))].into_iter().for_each(|(name, to)| put(name, to));
+    let model = payloads(&store);
+    drop(store);
+    let bytes = std::fs::read(&path).unwrap();
+    assert_eq!(bytes, std::fs::read(directory.path().join(NAMES[1])).unwrap());
+    (bytes, model, backup)
+}
+
+fn flipped(bytes: &[u8], at: usize) -> Vec<u8> {
+    let mut bytes = bytes.to_vec();
+    bytes[at] ^= 1;
+    bytes
+}
+
+fn lay_out(files: &Files) -> (tempfile::TempDir, std::path::PathBuf) {
+    let directory = tempfile::tempdir().unwrap();
+    for (name, bytes) in NAMES.iter().zip(files) {
+        bytes.iter().for_each(|bytes| std::fs::write(directory.path().join(name), bytes).unwrap());
+    }
+    let path = directory.path().join(NAMES[0]);
+    (directory, path)
+}
+
+fn values(model: &Model) -> Vec<(&str, u64)> {
+    model.iter().map(|(name, (_, payload))| (name.as_str(), *payload)).collect()
+}
+
+/// Opens a store on `files`, and checks what holds for every start: no damaged file is discarded, and the next start is clean.
+fn open(files: Files) -> (Model, Option<Salvage>) {
+    let (directory, path) = lay_out(&files);
+    let store = Store::open(&path, StoreOptions::default()).unwrap();
+    let (model, salvage) = (payloads(&store), store.salvage().cloned());
+    drop(store);
+    if let Some(salvage) = &salvage {
+        let kept: Vec<_> = salvage.kept.iter().map(|path| std::fs::read(path).unwrap()).collect();
+        assert_eq!(kept, files.into_iter().flatten().collect::<Vec<_>>());
+    }
+    let [file, copy] = NAMES.map(|name| std::fs::read(directory.path().join(name)).unwrap());
+    assert_eq!(file, copy);
+    let store = Store::open(&path, StoreOptions::default()).unwrap();
+    assert!(store.salvage().is_none() && payloads(&store) == model);
+    (model, salvage)
+}
+
+#[test]
+fn any_damage_to_the_data_file_is_detected_and_the_copy_supplies_every_object() {
+    let (bytes, model, _) = history();
+    let intact = salvage::recover(&[], &bytes).records;
+    assert_eq!(intact.values().filter(|record| record.value.is_some()).count(), model.len());
+    for at in 0..bytes.len() {
+        for damaged in [&flipped(&bytes, at), &bytes[..at]] {
+            assert!(salvage::check(Some(damaged), Some(&bytes)).is_err(), "byte {at}");
+            assert!(!salvage::is_other_format(damaged, &bytes), "byte {at}");
+            assert_eq!(salvage::recover(damaged, &bytes).records, intact, "byte {at}");
+            assert!(salvage::check(Some(&bytes), Some(damaged)).is_ok(), "only the copy is damaged at byte {at}");
+        }
+    }
+}
+
+#[test]
+fn two_files_that_are_damaged_at_different_bytes_supply_every_object() {
+    let (bytes, ..) = history();
+    let intact = salvage::recover(&[], &bytes).records;
+    for at in 0..bytes.len() {
+        for other in [at + 2, at + 40, at + 300].map(|other| other % bytes.len()) {
+            let (file, copy) = (flipped(&bytes, at), flipped(&bytes, other));
+            assert!(salvage::check(Some(&file), Some(&copy)).is_err(), "bytes {at} and {other}");
+            assert_eq!(salvage::recover(&file, &copy).records, intact, "bytes {at} and {other}");
+        }
+    }
+}
+
+#[test]
+fn a_damaged_missing_or_old_data_file_is_salvaged_and_kept() {
+    let (bytes, model, backup) = history();
+    let flips = [0, FILE_MAGIC.len() - 1, bytes.len() / 2, bytes.len() - 1].map(|at| Some(flipped(&bytes, at)));
+    for file in flips.into_iter().chain([None, Some(Vec::new()), Some(backup)]) {
+        let (found, salvage) = open([file, Some(bytes.clone())]);
+        assert!(salvage.unwrap().is_from_intact_copy);
+        assert_eq!(values(&found), values(&model));
+        assert!(found.values().all(|(revision, _)| *revision > 1000), "revisions are never reused: {found:?}");
+    }
+}
+
+#[test]
+fn damage_without_a_usable_copy_costs_only_the_damaged_frame_and_is_reported() {
+    let (bytes, ..) = history();
+    let in_a = flipped(&bytes, FILE_MAGIC.len() + HEADER_BYTES);
+    let in_d = flipped(&bytes, bytes.len() - 1);
+    for (file, expected) in [(in_a, [("b", 3), ("d", 4)]), (in_d, [("a", 1), ("b", 3)])] {
+        for copy in [None, Some(Vec::new()), Some(file.clone())] {
+            let (found, salvage) = open([Some(file.clone()), copy]);
+            assert!(!salvage.unwrap().is_from_intact_copy);
+            assert_eq!(values(&found), expected);
+        }
+    }
+}
+
+#[test]
+fn a_crash_or_a_damaged_copy_is_no_reason_for_a_salvage() {
+    let (bytes, model, backup) = history();
+    let torn = [&bytes[..], &bytes[FILE_MAGIC.len()..][..HEADER_BYTES + 3]].concat();
+    let lagging = bytes[..bytes.len() - 5].to_vec();
+    let cases = [(&torn, Some(&bytes)), (&torn, Some(&lagging)), (&bytes, None), (&bytes, Some(&backup))];
+    for (file, copy) in cases.into_iter().chain([(&bytes, Some(&flipped(&bytes, 50)))]) {
+        let (found, salvage) = open([Some(file.clone()), copy.cloned()]);
+        assert!(salvage.is_none() && found == model, "{salvage:?}");
+    }
+}
+
+#[test]
+fn a_salvage_on_a_full_file_system_changes_nothing_and_can_be_repeated() {
+    let (bytes, model, _) = history();
+    let damaged = flipped(&bytes, 50);
+    let (directory, path) = lay_out(&[Some(damaged.clone()), Some(bytes)]);
+    // The link is removed with the partial file, which is like freeing space.
+    std::os::unix::fs::symlink("/dev/full", directory.path().join("data.new")).unwrap();
+    let options = StoreOptions { on_salvage: |objects, _| drop(objects.remove(&key("a"))), ..StoreOptions::default() };
+    let error = Store::open(&path, options.clone()).unwrap_err().to_string();
+    assert!(error.contains("No space left") && error.contains("is corrupt"), "{error}");
+    assert_eq!(std::fs::read(&path).unwrap(), damaged);
+    let store = Store::open(&path, options).unwrap();
+    assert!(store.salvage().unwrap().kept[0].ends_with("data.damaged-1"));
+    assert_eq!(values(&payloads(&store)), values(&model)[1..], "the hook's change is included");
+}
+
+#[test]
+fn commits_succeed_while_the_copy_cannot_be_written() {
+    let (directory, path) = lay_out(&[None, None]);
+    std::os::unix::fs::symlink("/dev/full", directory.path().join("data.copy.new")).unwrap();
+    let store = Store::open(&path, StoreOptions::default()).unwrap();
+    run(store.commit(key("a"), Expect::Absent, Some(object(1)))).unwrap();
+    drop(store);
+    let store = Store::open(&path, StoreOptions::default()).unwrap();
+    assert!(store.salvage().is_none() && payloads(&store).len() == 1);
+}
+
+#[test]
+fn files_of_another_format_version_are_not_salvaged() {
+    let newer = flipped(&history().0, FILE_MAGIC.len() - 1);
+    let (_directory, path) = lay_out(&[Some(newer.clone()), Some(newer)]);
+    assert!(matches!(Store::open(&path, StoreOptions::default()), Err(StoreError::OtherFormat(_))));
 }
 
 /// One step of a random program.
@@ -275,7 +410,7 @@ proptest! {
 /// Cuts the file at every byte, as a crash in the middle of any write would: what opens must be a state that was
 /// acknowledged, and the newest whose frame is whole.
 #[test]
-fn every_truncation_opens_as_the_newest_whole_state_or_is_refused() {
+fn every_truncation_opens_as_the_newest_whole_state() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("data");
     let program: Vec<Step> =
@@ -283,19 +418,12 @@ fn every_truncation_opens_as_the_newest_whole_state_or_is_refused() {
     let models = run(run_program(&path, &StoreOptions::default(), &program));
     let whole = std::fs::read(&path).unwrap();
     let base = FILE_MAGIC.len() + HEADER_BYTES;
-    for cut in 0..=whole.len() {
-        let cut_path = directory.path().join("cut");
-        std::fs::write(&cut_path, &whole[..cut]).unwrap();
-        match Store::open(&cut_path, StoreOptions::default()) {
-            Err(StoreError::Corrupt { .. }) => assert!(cut < base, "refused a torn tail at {cut}"),
-            Err(other) => panic!("{other}"),
-            Ok(store) => {
-                assert!(cut >= base);
-                let frames = log::scan(&whole[..cut]).unwrap().frames;
-                let expected = frames.iter().filter(|frame| frame.kind == FrameKind::Log).count();
-                assert_eq!(payloads(&store), models[expected], "cut at {cut}");
-                assert_eq!(store.revision() as usize, expected);
-            }
-        }
+    for cut in base..=whole.len() {
+        let scan = log::scan(&whole[..cut]).unwrap();
+        let (_directory, path) = lay_out(&[Some(whole[..cut].to_vec()), Some(whole[..scan.good_bytes].to_vec())]);
+        let store = Store::open(&path, StoreOptions::default()).unwrap();
+        let expected = scan.frames.iter().filter(|frame| frame.kind == FrameKind::Log).count();
+        assert_eq!(payloads(&store), models[expected], "cut at {cut}");
+        assert_eq!(store.revision() as usize, expected);
     }
 }

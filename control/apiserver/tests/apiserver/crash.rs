@@ -67,6 +67,7 @@ fn nothing_acknowledged_is_lost_to_a_kill() {
 
 fn check(path: &Path, acknowledged: u64) {
     let store = Store::open(path, options()).unwrap();
+    assert!(store.salvage().is_none(), "a crash is not damage");
     assert!(store.revision() >= acknowledged, "{} acknowledged, {} there", acknowledged, store.revision());
     let newest = store.revision();
     let listing = store.list(&Scope::all(), None, None).unwrap();

@@ -100,7 +100,7 @@ fn objects(cluster: &LocalCluster) -> std::path::PathBuf {
 /// Kills everything, and starts it with another state of the API server.
 fn restore(cluster: &LocalCluster, from: &Path) {
     cluster.kill_all(|_| {}).unwrap();
-    fs::copy(from, objects(cluster)).unwrap();
+    cluster.restore_store(from).unwrap();
     cluster.start("apiserver", None).unwrap();
     cluster.wait_api().unwrap();
     cluster.up_again().unwrap();
