@@ -73,7 +73,8 @@ impl Timeline {
 }
 
 pub async fn run(args: DemoArgs) -> Result<()> {
-    let dir = std::env::temp_dir().join(format!("addax-demo-{}", std::process::id()));
+    // The directory is new and has a random name, so everything in it belongs to this run.
+    let dir = tempfile::Builder::new().prefix("addax-demo-").tempdir().context("cannot create a directory")?.keep();
     let layout = Layout::new(Some(dir.clone()))?;
     let timeline = Timeline { start: Instant::now() };
     let mut ended = signal(SignalKind::terminate())?;
@@ -85,12 +86,17 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     if result.is_err() {
         show_logs(&layout);
     }
-    let cleaned = cluster::down(&layout, !args.keep).await;
+    let cleaned = cluster::down(&layout, false, true).await.and_then(|_| match args.keep {
+        true => {
+            timeline.tell(format!("the cluster's files are kept in {}", dir.display()));
+            Ok(())
+        }
+        false => std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display())),
+    });
     let left = cluster::processes_of_folder(&dir.to_string_lossy());
     result?;
     cleaned?;
     ensure!(left.is_empty(), "processes are left: {left:?}");
-    ensure!(args.keep || !dir.exists(), "{} is left", dir.display());
     timeline.tell("no process and no file is left; the demo has passed");
     Ok(())
 }
@@ -131,7 +137,7 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
     timeline.tell("detached: drained, flushed, recorded as clean");
 
     let copies = copies(&client, layout).await?;
-    cluster::down(layout, false).await?;
+    cluster::down(layout, false, true).await?;
     check_replicas(layout, &copies, &log, timeline).await
 }
 
@@ -156,13 +162,12 @@ async fn under_load(
     ensure_running(load)?;
     // An agent starts a killed engine again within the second that a mirror waits for a lost member: held for a moment, it
     // lets the absence last.
-    let name = format!("{}-agent", cluster.nodes[1].name);
-    let agent = Daemon::new(&layout.run(), &layout.log(), &name).pid().context("the agent of node-2 is not there")?;
-    kill(agent, Signal::SIGSTOP)?;
+    let agent = Daemon::agent(layout, &cluster.nodes[1].name).find().context("the agent of node-2 is not there")?;
+    agent.signal(Signal::SIGSTOP);
     kill_engine(layout, &cluster.nodes[1].name)?;
     timeline.tell("kill -9: the engine of node-2, which holds a replica (its agent is held until that shows)");
     let degraded = wait_robustness(client, Robustness::Degraded).await;
-    kill(agent, Signal::SIGCONT)?;
+    agent.signal(Signal::SIGCONT);
     degraded?;
     timeline.tell("degraded: writes go on with the replicas that are left");
     ensure_running(load)?;

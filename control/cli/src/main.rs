@@ -64,10 +64,11 @@ enum Command {
         #[arg(long, value_name = "[NODE=]PROGRAM")]
         data_plane: Vec<DataPlaneChoice>,
     },
-    /// End the local cluster's processes; its data stays.
+    /// Stop the local cluster's processes, and keep its data.
     #[command(after_help = "Example: addax down --delete")]
     Down {
-        /// Remove the cluster's folder with all volumes.
+        /// Also delete the files that `addax up` created, including its disk files and the volumes on them. Other files,
+        /// symbolic links and mount points in the directory are kept.
         #[arg(long)]
         delete: bool,
     },
@@ -265,7 +266,13 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
-        Command::Down { delete } => cluster::down(&layout?, delete).await,
+        Command::Down { delete } => {
+            let layout = layout?;
+            for path in cluster::down(&layout, delete, cli.quiet).await? {
+                println!("Kept {}, which `addax up` did not create.", layout.dir().join(path).display());
+            }
+            Ok(())
+        }
         Command::Volume { verb } => {
             verbs::volume::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
         }

@@ -166,6 +166,7 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
         tls: Some(addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, require_client_certificate: true }),
         crds: addax_api::crds(),
         hooks: addax_manager::webhook::hooks(),
+        store: cluster::salvage::store_options(),
         ..addax_apiserver::ServerConfig::default()
     };
     let shutdown = on_signals()?;

@@ -12,6 +12,7 @@ mod expand;
 mod idle;
 mod integrity;
 mod kubectl_local;
+mod local;
 mod long_chain;
 mod operations;
 mod placement;

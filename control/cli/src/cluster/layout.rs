@@ -4,7 +4,7 @@
 //! <dir>/cluster.json        nodes, addresses, ports
 //! <dir>/kubeconfig          for kubectl and for this program
 //! <dir>/pki/                certificate authority, one certificate per party
-//! <dir>/api/objects.log     the embedded API server's file
+//! <dir>/api/objects.log     the embedded API server's file, with a second copy in objects.log.copy
 //! <dir>/nodes/<n>/disks/    its disks: files with an lvstore each
 //! <dir>/nodes/<n>/agent/    the agent's own state
 //! <dir>/run/*.pid, *.sock   running processes
@@ -12,6 +12,7 @@
 //! ```
 //! *When things fail.* A `cluster.json` that cannot be read is an error that names it; nothing is guessed over it.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,6 +23,9 @@ use serde::{Deserialize, Serialize};
 
 /// Most nodes of a local cluster: each has an address 127.0.0.n of its own.
 pub const NODES_MAX: u32 = 32;
+
+/// The file that marks a directory as a cluster.
+pub const CLUSTER_FILE: &str = "cluster.json";
 
 /// Limits of the size of a disk that nobody gave a size, in bytes.
 const DISK_SIZE_MIN: i64 = 1 << 30;
@@ -44,6 +48,9 @@ pub struct Cluster {
     pub disk_size: i64,
     /// The nodes.
     pub nodes: Vec<NodeLayout>,
+    /// Paths, relative to the directory, that have names that Addax uses but existed before the cluster. They are never deleted.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub preexisting: BTreeSet<PathBuf>,
 }
 
 /// The usual port of metrics.
@@ -105,7 +112,7 @@ impl Cluster {
         let agent_port = free_port(&nodes, 7450)?;
         let data_port = free_port(&nodes, data_port)?;
         let metrics_port = free_port(&nodes, metrics_port())?;
-        Ok(Self { api_port, agent_port, data_port, metrics_port, disk_size, nodes })
+        Ok(Self { api_port, agent_port, data_port, metrics_port, disk_size, nodes, preexisting: BTreeSet::new() })
     }
 
     /// Gives nodes other data planes.
@@ -199,7 +206,7 @@ impl Layout {
     }
 
     fn cluster_file(&self) -> PathBuf {
-        self.dir.join("cluster.json")
+        self.dir.join(CLUSTER_FILE)
     }
 
     /// The cluster laid out here, if there is one.
@@ -219,20 +226,26 @@ impl Layout {
         self.load()?.with_context(|| format!("there is no cluster in {dir}: `addax up --dir {dir}` makes one"))
     }
 
-    /// Makes the folders and writes the plan, durably.
-    pub fn save(&self, cluster: &Cluster) -> Result<()> {
-        for dir in [self.dir.clone(), self.pki(), self.run(), self.log(), self.dir.join("api")] {
-            fs::create_dir_all(&dir).with_context(|| format!("make folder {}", dir.display()))?;
-        }
+    /// Checks that the directory's path leaves room for the names of the cluster's sockets.
+    pub fn check_length(&self, cluster: &Cluster) -> Result<()> {
         let longest = cluster.nodes.iter().map(|n| self.engine_socket(&n.name).as_os_str().len()).max().unwrap_or(0);
         if longest > 100 {
             bail!("--dir {}: the path is too long for a Unix socket by {} bytes", self.dir.display(), longest - 100);
         }
-        for node in &cluster.nodes {
-            fs::create_dir_all(self.node_dir(&node.name).join("disks"))?;
-            fs::create_dir_all(self.node_dir(&node.name).join("agent"))?;
+        Ok(())
+    }
+
+    /// Writes the plan durably into the existing directory, and creates the subdirectories.
+    pub fn save(&self, cluster: &Cluster) -> Result<()> {
+        // The plan comes first, so that `down --delete` can clean up after an interrupted `up`.
+        if self.load()?.as_ref() != Some(cluster) {
+            write_durable(&self.cluster_file(), serde_json::to_string_pretty(cluster)?.as_bytes(), 0o644)?;
         }
-        write_durable(&self.cluster_file(), serde_json::to_string_pretty(cluster)?.as_bytes(), 0o644)
+        let nodes = cluster.nodes.iter().flat_map(|n| ["disks", "agent"].map(|dir| self.node_dir(&n.name).join(dir)));
+        for dir in [self.pki(), self.run(), self.log(), self.dir.join("api")].into_iter().chain(nodes) {
+            fs::create_dir_all(&dir).with_context(|| format!("cannot create directory {}", dir.display()))?;
+        }
+        Ok(())
     }
 }
 
@@ -263,7 +276,7 @@ mod tests {
     #[test]
     fn a_plan_survives_its_file() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(Some(dir.path().join("c"))).unwrap();
+        let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
         assert_eq!(layout.load().unwrap(), None);
         let mut cluster = Cluster::plan(3, 14420, 1 << 30).unwrap();
         let program = std::env::current_exe().unwrap();

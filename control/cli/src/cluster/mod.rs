@@ -1,28 +1,38 @@
 //! A local cluster: several nodes on one machine, each with its own manager, agent and engine process.
 //!
-//! *Flow of `up`.* Lay out (once) ─▶ certificates ─▶ API server ─▶ wait until it answers ─▶ agents and managers of every
-//! node ─▶ wait until every node is ready. All of it may be repeated at any time: what runs is left alone, what is
-//! missing is started. `down` ends everything and leaves the data; with `--delete` that goes too.
+//! *Flow of `up`.* Lock ─▶ lay out (once) ─▶ certificates ─▶ API server ─▶ wait until it responds ─▶ agents and managers of
+//! every node ─▶ wait until every node is ready. It can be repeated at any time: running processes are left alone, and missing
+//! ones are started. `down` stops all processes and keeps the data; `--delete` also deletes the files that the cluster created.
+//!
+//! *Invariants.* One `up` or `down` runs at a time in a directory. `up` never reports a node as ready from the status that an
+//! earlier manager or agent left behind.
 //!
 //! *When things fail.* A process that does not come up is named, with the end of its log.
 
+mod directory;
 pub mod layout;
 pub mod pki;
 pub mod process;
+pub mod salvage;
 
+use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
+use addax_api::node::CONDITION_READY;
 use addax_api::setting::STORAGE_MINIMAL_AVAILABLE_PERCENTAGE;
-use addax_api::{Setting, SettingSpec};
-use anyhow::{Context, Result, bail};
+use addax_api::{Node, Setting, SettingSpec, condition};
+use addax_apiserver::store::Store;
+use anyhow::{Context, Result, bail, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
-use kube::api::PostParams;
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, Client};
+use serde_json::json;
 
-use self::layout::{Cluster, DataPlaneChoice, Layout, NodeLayout};
-use self::process::Daemon;
+use self::layout::{Cluster, DataPlaneChoice, Layout};
+use self::process::{Daemon, Role};
 use crate::verbs::disk;
 
 /// How long the API server, and then all nodes, may take to become ready.
@@ -50,6 +60,18 @@ pub struct UpOptions {
 
 /// Starts what is missing of the cluster in `layout`, and waits until it is ready.
 pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
+    let (_lock, is_new_directory) = loop {
+        let is_new = !layout.dir().exists();
+        // The options are checked before anything is created.
+        if is_new {
+            plan(layout, options)?;
+        }
+        fs::create_dir_all(layout.dir()).with_context(|| format!("cannot create {}", layout.dir().display()))?;
+        // A concurrent `down --delete` may remove the directory again.
+        if let Some(lock) = directory::lock(layout.dir(), options.quiet).await? {
+            break (lock, is_new);
+        }
+    };
     let mut cluster = match layout.load()? {
         Some(cluster) => {
             let (dir, nodes) = (layout.dir().display(), cluster.nodes.len());
@@ -65,32 +87,106 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
             cluster
         }
         None => {
-            let size = options.disk_size.unwrap_or_else(|| layout.disk_size_default());
-            Cluster::plan(options.nodes.unwrap_or(NODES_DEFAULT), options.data_port, size)?
+            let mut cluster = plan(layout, options)?;
+            cluster.preexisting = directory::preexisting(layout.dir(), &cluster)?;
+            cluster.preexisting.extend((!is_new_directory).then(|| ".".into()));
+            cluster
         }
     };
+    layout.check_length(&cluster)?;
     cluster.choose_data_planes(&options.data_planes)?;
     layout.save(&cluster)?;
-    ensure_certificates(layout, &cluster)?;
+    if ensure_certificates(layout, &cluster)? {
+        eprintln!("warning: invalid certificates in {} were replaced", layout.pki().display());
+        // Data planes do not use the certificates, and keep serving volumes.
+        process::stop(layout, STOP_PATIENCE, |role| *role != Role::DataPlane).await?;
+    }
+    let api = Daemon::api_server(layout);
+    if api.find().is_none() {
+        check_store(layout, &cluster);
+    }
     let progress = spinner(options.quiet);
     progress.set_message("API server");
-    let api = daemon(layout, "apiserver");
-    api.start(api_command(layout)?)?;
+    api.start().await?;
     let client = client(layout).await?;
-    wait_for(&progress, &api, "the API server", || api_answers(client.clone())).await?;
+    wait_for(&progress, &[api], "the API server", || api_answers(client.clone())).await?;
     share_disk(&client).await?;
+    let daemons = |node: &str| [Daemon::agent(layout, node), Daemon::manager(layout, node)];
     for node in &cluster.nodes {
         progress.set_message(format!("node {}", node.name));
-        daemon(layout, &format!("{}-agent", node.name)).start(node_command(layout, "agent", node)?)?;
-        daemon(layout, &format!("{}-manager", node.name)).start(node_command(layout, "manager", node)?)?;
+        let [agent, manager] = daemons(&node.name);
+        if manager.find().is_none() {
+            mark_not_ready(&client, &node.name, "ManagerDown").await?;
+        } else if agent.find().is_none() {
+            mark_not_ready(&client, &node.name, "AgentDown").await?;
+        }
+        if agent.find().is_none() {
+            process::forget_foreign_data_planes(layout, &node.name)?;
+        }
+        agent.start().await?;
+        manager.start().await?;
     }
     for node in &cluster.nodes {
         progress.set_message(format!("node {} becomes ready", node.name));
-        let manager = daemon(layout, &format!("{}-manager", node.name));
-        wait_for(&progress, &manager, &node.name, || node_ready(client.clone(), node.name.clone())).await?;
+        wait_for(&progress, &daemons(&node.name), &node.name, || node_ready(client.clone(), node.name.clone())).await?;
     }
     progress.finish_and_clear();
     Ok(cluster)
+}
+
+/// Plans a new cluster, unless the directory holds something that it would overwrite.
+fn plan(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
+    let dir = layout.dir().display();
+    ensure!(
+        Daemon::api_server(layout).find().is_none(),
+        "the cluster in {dir} is running, but its cluster.json is missing; run `addax down --dir {dir}` first"
+    );
+    // The files of an earlier cluster whose cluster.json was lost can be used again.
+    let is_ours = fs::read_to_string(layout.kubeconfig()).is_ok_and(|text| text.contains("current-context: addax\n"));
+    let has_foreign_kubeconfig = layout.kubeconfig().exists() && !is_ours;
+    let has_foreign_ca = layout.pki().join("ca.crt").exists() && !pki::is_local(&layout.pki());
+    ensure!(
+        !has_foreign_kubeconfig && !has_foreign_ca,
+        "{dir} contains a kubeconfig or a pki/ca.crt that Addax did not create; choose another directory with --dir"
+    );
+    let size = options.disk_size.unwrap_or_else(|| layout.disk_size_default());
+    let cluster = Cluster::plan(options.nodes.unwrap_or(NODES_DEFAULT), options.data_port, size)?;
+    layout.check_length(&cluster).map(|()| cluster)
+}
+
+/// Salvages the API server's store if necessary, and warns the operator. The API server could do that only in its log.
+fn check_store(layout: &Layout, cluster: &Cluster) {
+    // The API server reports the same error when it starts.
+    let Ok(store) = Store::open(&layout.api_file(), salvage::store_options()) else { return };
+    if let Some(salvaged) = store.salvage() {
+        eprintln!("warning: {}", salvage::message(salvaged));
+    } else if store.revision() == 0 && cluster.nodes.iter().any(|node| layout.disk_file(&node.name).exists()) {
+        eprintln!(
+            "warning: the cluster has disks, but {} and its second copy are missing, so it starts without any objects. \
+             The data on the disks is kept; check `addax disk ls` and `addax orphan ls`.",
+            layout.api_file().display()
+        );
+    }
+}
+
+/// Clears the Ready condition that a stopped manager or agent left behind. Only running ones can set it again.
+async fn mark_not_ready(client: &Client, name: &str, reason: &str) -> Result<()> {
+    let nodes: Api<Node> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
+    let until = tokio::time::Instant::now() + READY_DEADLINE;
+    loop {
+        let Some(node) = nodes.get_opt(name).await? else { return Ok(()) };
+        let mut conditions = node.status.unwrap_or_default().conditions;
+        if !condition::is_true(&conditions, CONDITION_READY) {
+            return Ok(());
+        }
+        condition::set(&mut conditions, CONDITION_READY, false, reason, "the node is starting", Timestamp::now());
+        let metadata = json!({"resourceVersion": node.metadata.resource_version});
+        let patch = Patch::Merge(json!({"metadata": metadata, "status": {"conditions": conditions}}));
+        match nodes.patch_status(name, &PatchParams::default(), &patch).await {
+            Err(kube::Error::Api(status)) if status.code == 409 && tokio::time::Instant::now() < until => {}
+            result => return result.map(drop).with_context(|| format!("cannot reset the status of node {name}")),
+        }
+    }
 }
 
 /// The nodes of a local cluster share a disk with everything else on the machine, which is often nearly full: a share of
@@ -106,41 +202,28 @@ async fn share_disk(client: &Client) -> Result<()> {
     }
 }
 
-/// Ends all processes of the cluster: managers, agents with their data planes, API server.
-pub async fn down(layout: &Layout, delete: bool) -> Result<()> {
-    if let Some(cluster) = layout.load()? {
-        // All are asked at once, so that they end at the same time.
-        for role in ["manager", "agent"] {
-            cluster.nodes.iter().for_each(|n| daemon(layout, &format!("{}-{role}", n.name)).ask_to_end());
-        }
-        for node in &cluster.nodes {
-            daemon(layout, &format!("{}-manager", node.name)).stop(STOP_PATIENCE)?;
-        }
-        for node in &cluster.nodes {
-            daemon(layout, &format!("{}-agent", node.name)).stop(STOP_PATIENCE)?;
-            stop_data_plane(layout, node).await?;
-        }
-        daemon(layout, "apiserver").stop(STOP_PATIENCE)?;
+/// Stops all processes of the cluster. With `delete`, also deletes its files, and returns the paths that were kept.
+pub async fn down(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<PathBuf>> {
+    let Some(_lock) = directory::lock(layout.dir(), quiet).await? else { return Ok(Vec::new()) };
+    let cluster = layout.load()?;
+    // Without either, the directory may belong to a node of another cluster, whose processes are not ours to stop.
+    if cluster.is_some() || Daemon::api_server(layout).find().is_some() {
+        // An agent would restart its data plane, and everything else uses the API server until it exits.
+        process::stop(layout, STOP_PATIENCE, |role| matches!(role, Role::Manager(_) | Role::Agent(_))).await?;
+        process::stop(layout, STOP_PATIENCE, |role| *role == Role::DataPlane).await?;
+        process::stop(layout, STOP_PATIENCE, |_| true).await?;
     }
-    if delete {
-        match std::fs::remove_dir_all(layout.dir()) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("remove {}", layout.dir().display()));
-            }
-            _ => {}
-        }
+    let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
+    let daemons = nodes.flat_map(|node| [Daemon::agent(layout, &node.name), Daemon::manager(layout, &node.name)]);
+    daemons.chain(cluster.iter().map(|_| Daemon::api_server(layout))).for_each(|daemon| daemon.remove_pid_file());
+    match cluster {
+        Some(cluster) if delete => directory::delete(layout.dir(), &cluster),
+        None if delete && fs::read_dir(layout.dir())?.next().is_some() => bail!(
+            "nothing was deleted: {} has no cluster.json, so it is not the directory of a local cluster; check --dir and ADDAX_DIR",
+            layout.dir().display()
+        ),
+        _ => Ok(Vec::new()),
     }
-    Ok(())
-}
-
-/// The data plane outlives its agent on purpose: `down` is who ends it.
-async fn stop_data_plane(layout: &Layout, node: &NodeLayout) -> Result<()> {
-    let ended = addax_agent::stop_data_plane(&layout.node_dir(&node.name).join("agent"), STOP_PATIENCE).await;
-    let left = processes_with_argument(&layout.engine_socket(&node.name).to_string_lossy());
-    if !ended || !left.is_empty() {
-        bail!("the data plane of {} does not end: {left:?}", node.name);
-    }
-    Ok(())
 }
 
 /// Live processes that were started with `argument`.
@@ -154,49 +237,27 @@ pub fn processes_of_folder(folder: &str) -> Vec<nix::unistd::Pid> {
 }
 
 fn processes(matches: impl Fn(&[u8]) -> bool) -> Vec<nix::unistd::Pid> {
-    let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
-    let pids = entries.flatten().filter_map(|e| e.file_name().to_str()?.parse::<i32>().ok());
-    pids.filter(|pid| {
-        let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let is_match = |pid: &i32| {
+        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.split(|b| *b == 0).any(&matches)
-    })
-    .map(nix::unistd::Pid::from_raw)
-    .collect()
+    };
+    process::all_pids().filter(is_match).map(nix::unistd::Pid::from_raw).collect()
 }
 
-fn ensure_certificates(layout: &Layout, cluster: &Cluster) -> Result<()> {
+/// Returns whether a certificate was replaced.
+fn ensure_certificates(layout: &Layout, cluster: &Cluster) -> Result<bool> {
     let local = vec!["127.0.0.1".parse()?];
     let mut parties = vec![("admin".to_owned(), vec![]), ("apiserver".to_owned(), local)];
     parties.extend(cluster.nodes.iter().map(|n| (n.name.clone(), vec![n.address])));
-    pki::ensure(&layout.pki(), &parties)?;
+    let is_replaced = pki::ensure(&layout.pki(), &parties)?;
     let text = pki::kubeconfig(&layout.pki(), "admin", &cluster.api_url())?;
-    layout::write_durable(&layout.kubeconfig(), text.as_bytes(), 0o600)
-}
-
-fn daemon(layout: &Layout, name: &str) -> Daemon {
-    Daemon::new(&layout.run(), &layout.log(), name)
-}
-
-fn this_program() -> Result<PathBuf> {
-    std::env::current_exe().context("where this program is")
-}
-
-fn api_command(layout: &Layout) -> Result<Command> {
-    let mut command = Command::new(this_program()?);
-    command.arg("apiserver").arg("--dir").arg(layout.dir());
-    Ok(command)
-}
-
-fn node_command(layout: &Layout, role: &str, node: &NodeLayout) -> Result<Command> {
-    let mut command = Command::new(this_program()?);
-    command.arg(role).arg("--dir").arg(layout.dir()).arg("--node").arg(&node.name);
-    Ok(command)
+    layout::write_durable(&layout.kubeconfig(), text.as_bytes(), 0o600).map(|()| is_replaced)
 }
 
 /// Refuses a cluster whose API server does not run, and says what to do.
 pub fn require_running(layout: &Layout) -> Result<()> {
     let dir = layout.dir().display();
-    match daemon(layout, "apiserver").pid() {
+    match Daemon::api_server(layout).find() {
         Some(_) => Ok(()),
         None => bail!("the cluster in {dir} is not up: `addax up --dir {dir}` starts it"),
     }
@@ -228,18 +289,19 @@ fn spinner(quiet: bool) -> ProgressBar {
     bar
 }
 
-async fn wait_for<F>(bar: &ProgressBar, daemon: &Daemon, what: &str, ready: impl Fn() -> F) -> Result<()>
+async fn wait_for<F>(bar: &ProgressBar, daemons: &[Daemon], what: &str, ready: impl Fn() -> F) -> Result<()>
 where
     F: Future<Output = bool>,
 {
     let until = tokio::time::Instant::now() + READY_DEADLINE;
     while !ready().await {
         process::reap();
-        let dead = daemon.pid().is_none();
-        if dead || tokio::time::Instant::now() > until {
+        let exited = daemons.iter().find(|daemon| daemon.has_exited());
+        if exited.is_some() || tokio::time::Instant::now() > until {
             bar.finish_and_clear();
-            let how = if dead { "has ended" } else { "did not become ready in time" };
-            bail!("{what} {how}; the end of its log:\n{}", daemon.log_tail());
+            let how = if exited.is_some() { "has ended" } else { "did not become ready in time" };
+            let log = exited.or(daemons.last()).map(Daemon::log_tail).unwrap_or_default();
+            bail!("{what} {how}; the end of its log:\n{log}");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -251,15 +313,20 @@ async fn api_answers(client: Client) -> bool {
     matches!(answer, Ok(Ok(_)))
 }
 
+/// Whether the node is ready and its manager is responsive. A cordoned or unschedulable node counts as ready.
 async fn node_ready(client: Client, name: String) -> bool {
-    let nodes: Api<addax_api::Node> = Api::namespaced(client, addax_api::NAMESPACE);
+    let leases: Api<Lease> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
+    let Ok(Lease { spec: Some(lease), .. }) = leases.get(&name).await else { return false };
+    let expiry = lease.renew_time.map(|time| time.0.as_second() + i64::from(lease.lease_duration_seconds.unwrap_or(0)));
+    let nodes: Api<Node> = Api::namespaced(client, addax_api::NAMESPACE);
     let Ok(node) = nodes.get(&name).await else { return false };
     let status = node.status.unwrap_or_default();
-    let is_true = |type_: &str| addax_api::condition::is_true(&status.conditions, type_);
     // A disk that is refused has its reason, and waiting does not help.
     let decided = |disk: &String| {
         let conditions = status.disk_status.get(disk).map(|disk| disk.conditions.as_slice()).unwrap_or_default();
-        addax_api::condition::get(conditions, "Ready").is_some_and(|ready| !disk::passes(ready))
+        condition::get(conditions, CONDITION_READY).is_some_and(|ready| !disk::passes(ready))
     };
-    is_true("Ready") && is_true("Schedulable") && node.spec.disks.keys().all(decided)
+    expiry > Some(Timestamp::now().as_second())
+        && condition::is_true(&status.conditions, CONDITION_READY)
+        && node.spec.disks.keys().all(decided)
 }

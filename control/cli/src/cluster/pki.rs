@@ -1,19 +1,27 @@
 //! Certificates of a local cluster: one authority, one certificate per party, all made by `addax up`.
 //!
 //! *Invariants.* Keys are readable by their owner only. Every certificate is for servers and clients both, since agents
-//! are either. What exists and is complete is kept, so that a cluster survives `up` again.
+//! are either. Their validity does not depend on the clock at the time of issue. Valid certificates are kept; those that are
+//! missing, not valid now or not signed by the CA are issued again.
 
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use addax_manager::webhook::certificate::is_valid_at;
 use anyhow::{Context, Result};
+use jiff::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     SanType,
 };
+use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
+use rustls::server::WebPkiClientVerifier;
 
 use super::layout::write_durable;
+
+/// Common name of the CA.
+const CA_NAME: &str = "addax local authority";
 
 /// Paths of one party's certificate.
 #[derive(Debug, Clone)]
@@ -36,11 +44,14 @@ impl Identity {
     }
 }
 
-/// Makes what is missing: the authority, and a certificate for each party with its addresses.
-pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<()> {
+/// Issues the CA, and a certificate for each party with its addresses, where there is no valid one.
+///
+/// Returns whether an existing certificate was replaced, in which case running processes have to be restarted.
+pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
     fs::create_dir_all(pki).with_context(|| format!("make folder {}", pki.display()))?;
     let (ca_cert, ca_key) = (pki.join("ca.crt"), pki.join("ca.key"));
-    if !ca_key.exists() || !ca_cert.exists() {
+    let mut is_replaced = false;
+    if !ca_key.exists() || !fs::read_to_string(&ca_cert).is_ok_and(|pem| is_valid_at(&pem, Timestamp::now())) {
         make_ca(&ca_cert, &ca_key)?;
     }
     let ca_pem = fs::read_to_string(&ca_cert)?;
@@ -48,17 +59,41 @@ pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<()> {
     let issuer = Issuer::from_ca_cert_pem(&ca_pem, key).context("the authority's certificate is damaged")?;
     for (party, addresses) in parties {
         let identity = Identity::of(pki, party);
-        if identity.key.exists() && identity.cert.exists() {
-            continue;
+        if verify(&identity).is_err() {
+            is_replaced |= identity.cert.exists();
+            make_party(&identity, party, addresses, &issuer)?;
         }
-        make_party(&identity, party, addresses, &issuer)?;
     }
+    Ok(is_replaced)
+}
+
+/// Whether the CA in the directory is that of a local cluster.
+pub fn is_local(pki: &Path) -> bool {
+    let certificate = CertificateDer::from_pem_file(pki.join("ca.crt"));
+    certificate.is_ok_and(|der| der.windows(CA_NAME.len()).any(|bytes| bytes == CA_NAME.as_bytes()))
+}
+
+/// Checks a certificate as a peer would now.
+fn verify(identity: &Identity) -> Result<()> {
+    let (ca, cert, _) = identity.read()?;
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(ca.as_bytes())?)?;
+    let provider = rustls::crypto::ring::default_provider().into();
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build()?;
+    verifier.verify_client_cert(&CertificateDer::from_pem_slice(cert.as_bytes())?, &[], UnixTime::now())?;
     Ok(())
 }
 
+/// Parameters of a certificate that is valid at any time, including on a machine that boots with its clock at zero.
+fn always_valid(names: Vec<String>) -> Result<CertificateParams> {
+    let mut params = CertificateParams::new(names)?;
+    (params.not_before, params.not_after) = (rcgen::date_time_ymd(1970, 1, 1), rcgen::date_time_ymd(4096, 1, 1));
+    Ok(params)
+}
+
 fn make_ca(cert: &Path, key: &Path) -> Result<()> {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, "addax local authority");
+    let mut params = always_valid(Vec::new())?;
+    params.distinguished_name.push(DnType::CommonName, CA_NAME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let pair = KeyPair::generate()?;
@@ -68,7 +103,7 @@ fn make_ca(cert: &Path, key: &Path) -> Result<()> {
 }
 
 fn make_party(identity: &Identity, party: &str, addresses: &[IpAddr], issuer: &Issuer<'_, KeyPair>) -> Result<()> {
-    let mut params = CertificateParams::new(vec![party.to_owned()])?;
+    let mut params = always_valid(vec![party.to_owned()])?;
     params.distinguished_name.push(DnType::CommonName, party);
     params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -100,6 +135,26 @@ pub fn kubeconfig(pki: &Path, party: &str, url: &str) -> Result<String> {
 mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn certificates_that_are_not_yet_valid_are_replaced_and_new_ones_are_valid_at_any_time() {
+        let (dir, parties) = (tempfile::tempdir().unwrap(), [("admin".to_owned(), vec![])]);
+        let identity = Identity::of(dir.path(), "admin");
+        assert!(!ensure(dir.path(), &parties).unwrap());
+        for file in [&identity.cert, &identity.ca] {
+            let key =
+                |file: &Path| KeyPair::from_pem(&fs::read_to_string(file.with_extension("key")).unwrap()).unwrap();
+            let issuer = Issuer::from_ca_cert_pem(&identity.read().unwrap().0, key(&identity.ca)).unwrap();
+            let mut params = CertificateParams::default();
+            params.not_before = rcgen::date_time_ymd(4000, 1, 1);
+            fs::write(file, params.signed_by(&key(file), &issuer).unwrap().pem()).unwrap();
+            assert!(ensure(dir.path(), &parties).unwrap());
+            verify(&identity).unwrap();
+            for time in [Timestamp::UNIX_EPOCH, "3000-01-01T00:00:00Z".parse().unwrap()] {
+                assert!(is_valid_at(&fs::read_to_string(file).unwrap(), time));
+            }
+        }
+    }
 
     #[test]
     fn certificates_are_made_once_and_keys_are_private() {

@@ -1,123 +1,191 @@
-//! Processes of a local cluster: started in the background, found again by their pid files.
+//! Processes of a local cluster: started in the background, and found again by their command lines.
 //!
-//! *Invariants.* A pid file holds the pid and the process's start time, so that a pid that was given to another process
-//! is not taken for ours. Starting what runs already does nothing; what has been killed and is still on its way out does
-//! not run, and is waited for, since it holds its ports.
+//! *Invariants.* A process belongs to a cluster only if its arguments name the cluster's directory. A PID file is never enough
+//! to signal a process: the PID may have been reused after a reboot, and the file may have been copied with the directory.
+//! Starting a running process does nothing. A killed process that is still exiting is waited for, because it holds its ports.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use addax_agent::supervise::process::{PID_FILE, ProcessId, end, read_pid_file};
+use anyhow::{Context, Result, ensure};
 
-use super::layout::write_durable;
+use super::layout::{Layout, write_durable};
 
-/// A background process by its name in the run folder.
+/// Time that a killed process may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a process does in a cluster, with the name of its node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Role {
+    Manager(String),
+    Agent(String),
+    DataPlane,
+    ApiServer,
+}
+
+/// The role that a command line gives its process, and the cluster directory that it names.
+fn role_of<'a>(args: &[&'a OsStr]) -> Option<(Role, &'a Path)> {
+    let value = |flag: &str| args.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
+    if let Some(socket) = value("-r").map(Path::new).filter(|_| value("-m").is_some()) {
+        let run = socket.parent().filter(|run| run.ends_with("run") && socket.extension() == Some("sock".as_ref()))?;
+        return Some((Role::DataPlane, run.parent()?));
+    }
+    let node = || Some(value("--node")?.to_string_lossy().into_owned());
+    // The subcommand comes first, or directly after the directory.
+    let role = match args.get(if *args.get(1)? == "--dir" { 3 } else { 1 })?.to_str()? {
+        "apiserver" => Role::ApiServer,
+        "agent" => Role::Agent(node()?),
+        "manager" => Role::Manager(node()?),
+        _ => return None,
+    };
+    Some((role, Path::new(value("--dir")?)))
+}
+
+/// The role of process `pid`, if it belongs to the cluster in `dir`.
+fn role_in(dir: &Path, pid: i32) -> Option<Role> {
+    let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let args: Vec<_> = line.split(|byte| *byte == 0).map(OsStr::from_bytes).collect();
+    let (role, named) = role_of(&args)?;
+    // The path is resolved as the process sees it, which differs in a container.
+    let (root, cwd) = (PathBuf::from(format!("/proc/{pid}/root")), PathBuf::from(format!("/proc/{pid}/cwd")));
+    let seen = named.strip_prefix("/").map_or_else(|_| cwd.join(named), |absolute| root.join(absolute));
+    // If the directory was renamed, the working directory has followed it.
+    let theirs = fs::metadata(seen).or_else(|_| fs::metadata(cwd)).ok()?;
+    let ours = fs::metadata(dir).ok()?;
+    ((theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino())).then_some(role)
+}
+
+/// The PIDs of all processes on this machine.
+pub fn all_pids() -> impl Iterator<Item = i32> {
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// The running processes of the cluster.
+fn running(layout: &Layout) -> Vec<(Role, ProcessId)> {
+    all_pids().filter_map(|pid| Some((role_in(layout.dir(), pid)?, ProcessId::of(pid)?))).collect()
+}
+
+/// Stops the processes whose role matches, concurrently: with SIGTERM, and with SIGKILL after `grace`.
+pub async fn stop(layout: &Layout, grace: Duration, matches: impl Fn(&Role) -> bool) -> Result<()> {
+    let found = running(layout).into_iter().filter(|(role, _)| matches(role));
+    let stopped = found.map(async |(role, process)| {
+        ensure!(end(&process, grace).await, "process {} ({role:?}) does not exit after SIGKILL", process.pid);
+        Ok(())
+    });
+    let results = futures::future::join_all(stopped).await;
+    reap();
+    results.into_iter().collect()
+}
+
+/// Removes a node's data-plane PID files that name a process of something else, which its agent would otherwise adopt or kill.
+pub fn forget_foreign_data_planes(layout: &Layout, node: &str) -> Result<()> {
+    let agent = layout.node_dir(node).join("agent");
+    let isolated = addax_agent::supervise::isolated::folders(&agent).into_iter().map(|(_, dir)| dir);
+    for dir in isolated.chain([agent]) {
+        if read_pid_file(&dir).is_some_and(|found| role_in(layout.dir(), found.pid).is_none() && !is_exiting(found)) {
+            let file = dir.join(PID_FILE);
+            fs::remove_file(&file).with_context(|| format!("cannot remove the stale PID file {}", file.display()))?;
+        }
+    }
+    Ok(())
+}
+
+/// A process loses its command line before it closes its files and sockets.
+fn is_exiting(process: ProcessId) -> bool {
+    process.is_alive() && fs::read(format!("/proc/{}/cmdline", process.pid)).is_ok_and(|line| line.is_empty())
+}
+
+/// The API server, or a node's agent or manager.
 #[derive(Debug, Clone)]
 pub struct Daemon {
-    pub name: String,
-    pid_file: PathBuf,
-    log_file: PathBuf,
+    layout: Layout,
+    role: Role,
+    name: String,
+    args: Vec<String>,
 }
 
 impl Daemon {
-    pub fn new(run: &Path, log: &Path, name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            pid_file: run.join(format!("{name}.pid")),
-            log_file: log.join(format!("{name}.log")),
+    pub fn api_server(layout: &Layout) -> Self {
+        Self { layout: layout.clone(), role: Role::ApiServer, name: "apiserver".into(), args: vec!["apiserver".into()] }
+    }
+
+    pub fn agent(layout: &Layout, node: &str) -> Self {
+        Self::of_node(layout, Role::Agent(node.to_owned()), "agent", node)
+    }
+
+    pub fn manager(layout: &Layout, node: &str) -> Self {
+        Self::of_node(layout, Role::Manager(node.to_owned()), "manager", node)
+    }
+
+    fn of_node(layout: &Layout, role: Role, subcommand: &str, node: &str) -> Self {
+        let args = [subcommand, "--node", node].map(str::to_owned).into();
+        Self { layout: layout.clone(), role, name: format!("{node}-{subcommand}"), args }
+    }
+
+    fn pid_file(&self) -> PathBuf {
+        self.layout.run().join(format!("{}.pid", self.name))
+    }
+
+    fn log_file(&self) -> PathBuf {
+        self.layout.log().join(format!("{}.log", self.name))
+    }
+
+    /// The process that the PID file names.
+    fn recorded(&self) -> Option<ProcessId> {
+        let text = fs::read_to_string(self.pid_file()).ok()?;
+        let (pid, start_time) = text.trim().split_once(' ')?;
+        Some(ProcessId { pid: pid.parse().ok()?, start_time: start_time.parse().ok()? })
+    }
+
+    /// The process, if it is running.
+    pub fn find(&self) -> Option<ProcessId> {
+        // The PID file saves a search, and prefers the daemon to a child that it has just forked.
+        let is_ours = |found: &ProcessId| role_in(self.layout.dir(), found.pid).as_ref() == Some(&self.role);
+        let search = || running(&self.layout).into_iter().find(|(role, _)| *role == self.role).map(|(_, found)| found);
+        self.recorded().filter(|found| found.is_alive() && is_ours(found)).or_else(search)
+    }
+
+    /// Whether the process is neither running nor in the middle of starting or exiting.
+    pub fn has_exited(&self) -> bool {
+        !self.recorded().is_some_and(is_exiting) && self.find().is_none()
+    }
+
+    /// Starts the process unless it is running.
+    pub async fn start(&self) -> Result<()> {
+        if self.find().is_some() {
+            return Ok(());
         }
-    }
-
-    /// The pid if it runs.
-    pub fn pid(&self) -> Option<Pid> {
-        self.find().filter(|(_, life)| *life == Life::Running).map(|(pid, _)| pid)
-    }
-
-    /// The process of the pid file, unless it is over.
-    fn find(&self) -> Option<(Pid, Life)> {
-        let text = fs::read_to_string(&self.pid_file).ok()?;
-        let (pid, start) = text.trim().split_once(' ')?;
-        let pid: i32 = pid.parse().ok()?;
-        let (found, life) = look(pid)?;
-        (found == start).then_some((Pid::from_raw(pid), life))
-    }
-
-    /// Starts it unless it runs; true when it was started.
-    pub fn start(&self, mut command: Command) -> Result<bool> {
-        if self.pid().is_some() {
-            return Ok(false);
+        if let Some(old) = self.recorded().filter(|old| is_exiting(*old)) {
+            ensure!(old.wait_gone(EXIT_TIMEOUT).await, "{} (PID {}) was killed but does not exit", self.name, old.pid);
         }
-        self.wait_over(Duration::from_secs(5))?;
-        let log = fs::OpenOptions::new().create(true).append(true).open(&self.log_file);
-        let log = log.with_context(|| format!("open {}", self.log_file.display()))?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file());
+        let log = log.with_context(|| format!("cannot open {}", self.log_file().display()))?;
+        let mut command = Command::new(std::env::current_exe().context("cannot locate the addax binary")?);
+        command.arg(&self.args[0]).arg("--dir").arg(self.layout.dir()).args(&self.args[1..]);
+        command.current_dir(self.layout.dir()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // A group of its own: a signal to the shell's group must not end the data plane.
         command.process_group(0);
-        let child = command.spawn().with_context(|| format!("start {}", self.name))?;
-        let pid = i32::try_from(child.id()).context("pid")?;
-        let (start, _) =
-            look(pid).with_context(|| format!("{} ended at once, see {}", self.name, self.log_file.display()))?;
-        write_durable(&self.pid_file, format!("{pid} {start}\n").as_bytes(), 0o644)?;
-        Ok(true)
+        let child = command.spawn().with_context(|| format!("cannot start {}", self.name))?;
+        let ProcessId { pid, start_time } = ProcessId::of(i32::try_from(child.id())?)
+            .with_context(|| format!("{} exited immediately; see {}", self.name, self.log_file().display()))?;
+        write_durable(&self.pid_file(), format!("{pid} {start_time}\n").as_bytes(), 0o644)
     }
 
-    /// Waits for one that is on its way out.
-    fn wait_over(&self, patience: Duration) -> Result<()> {
-        let until = Instant::now() + patience;
-        while let Some((pid, Life::Ending)) = self.find() {
-            if Instant::now() >= until {
-                bail!("{} (pid {pid}) has been killed and does not end", self.name);
-            }
-            reap();
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        Ok(())
-    }
-
-    /// Asks it to end, and does not wait.
-    pub fn ask_to_end(&self) {
-        if let Some(pid) = self.pid() {
-            let _ = kill(pid, Signal::SIGTERM);
-        }
-    }
-
-    /// Asks it to end, then ends it.
-    pub fn stop(&self, patience: Duration) -> Result<()> {
-        let Some(pid) = self.pid() else {
-            let _ = fs::remove_file(&self.pid_file);
-            return Ok(());
-        };
-        let _ = kill(pid, Signal::SIGTERM);
-        if !self.wait_gone(patience) {
-            let _ = kill(pid, Signal::SIGKILL);
-            if !self.wait_gone(Duration::from_secs(5)) {
-                bail!("{} (pid {pid}) does not end", self.name);
-            }
-        }
-        let _ = fs::remove_file(&self.pid_file);
-        Ok(())
-    }
-
-    fn wait_gone(&self, patience: Duration) -> bool {
-        let until = Instant::now() + patience;
-        while self.find().is_some() {
-            if Instant::now() >= until {
-                return false;
-            }
-            reap();
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        true
+    /// Removes the PID file after the process was stopped. A file that stays is harmless.
+    pub fn remove_pid_file(&self) {
+        let _ = fs::remove_file(self.pid_file());
     }
 
     /// The end of its log, for error messages.
     pub fn log_tail(&self) -> String {
-        let text = fs::read_to_string(&self.log_file).unwrap_or_default();
+        let text = fs::read_to_string(self.log_file()).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(12)..].join("\n")
     }
@@ -126,31 +194,11 @@ impl Daemon {
 /// Takes the exit status of children that have ended, so that they do not stay as zombies.
 pub fn reap() {
     use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-    while let Ok(status) = waitpid(None::<Pid>, Some(WaitPidFlag::WNOHANG)) {
+    while let Ok(status) = waitpid(None::<nix::unistd::Pid>, Some(WaitPidFlag::WNOHANG)) {
         if status == WaitStatus::StillAlive {
             return;
         }
     }
-}
-
-/// Where a process is in its life; one that waits only to be reaped is over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Life {
-    Running,
-    /// Its memory is gone, its files and sockets not yet.
-    Ending,
-}
-
-/// Start time of a process in clock ticks since boot, and its life; none of what is over.
-fn look(pid: i32) -> Option<(String, Life)> {
-    parse_stat(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
-}
-
-fn parse_stat(stat: &str) -> Option<(String, Life)> {
-    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let (state, start, memory) = (*fields.first()?, fields.get(19)?, *fields.get(20)?);
-    let life = if memory == "0" { Life::Ending } else { Life::Running };
-    (!matches!(state, "Z" | "X" | "x")).then(|| ((*start).to_owned(), life))
 }
 
 #[cfg(test)]
@@ -158,51 +206,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_found_again_started_once_and_stopped() {
-        let dir = tempfile::tempdir().unwrap();
-        let daemon = Daemon::new(dir.path(), dir.path(), "sleeper");
-        let sleeper = || {
-            let mut command = Command::new("sleep");
-            command.arg("60");
-            command
-        };
-        assert!(daemon.start(sleeper()).unwrap());
-        assert!(!daemon.start(sleeper()).unwrap());
-        assert!(daemon.pid().is_some());
-        daemon.stop(Duration::from_secs(5)).unwrap();
-        assert!(daemon.pid().is_none());
-    }
-
-    #[test]
-    fn what_is_ending_does_not_run_and_what_waits_to_be_reaped_is_over() {
-        let stat = |state: &str, memory: &str| {
-            parse_stat(&format!("7 (a) b) {state} 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4711 {memory} 5 0\n"))
-        };
-        assert_eq!(stat("S", "8192"), Some(("4711".to_owned(), Life::Running)));
-        assert_eq!(stat("R", "0"), Some(("4711".to_owned(), Life::Ending)));
-        assert_eq!(stat("Z", "0"), None);
-    }
-
-    #[test]
-    fn what_was_killed_is_started_again_at_once() {
-        let dir = tempfile::tempdir().unwrap();
-        let daemon = Daemon::new(dir.path(), dir.path(), "sleeper");
-        for _ in 0..20 {
-            let mut command = Command::new("sleep");
-            command.arg("60");
-            assert!(daemon.start(command).unwrap());
-            kill(daemon.pid().unwrap(), Signal::SIGKILL).unwrap();
-            // Else the next start finds it running, as one may in the moment before the signal is taken.
-            while daemon.pid().is_some() {
-                std::thread::yield_now();
-            }
+    fn only_the_command_line_of_a_daemon_has_a_role() {
+        for (line, expected) in [
+            ("addax apiserver --dir /c", Some(Role::ApiServer)),
+            ("addax --dir /c agent --node n", Some(Role::Agent("n".into()))),
+            ("addax manager --dir /c --node n", Some(Role::Manager("n".into()))),
+            ("spdk_tgt -r /c/run/4421-n.sock -m 0x1", Some(Role::DataPlane)),
+            ("addax --dir /c down", None),
+            ("addax --dir /c volume attach agent --node n", None),
+            ("rm -r /c/run/n.sock", None),
+            ("tail -f /c/log/apiserver.log", None),
+            ("", None),
+        ] {
+            let args: Vec<_> = line.split(' ').map(OsStr::new).collect();
+            assert_eq!(role_of(&args), expected.map(|role| (role, Path::new("/c"))), "{line}");
         }
     }
 
     #[test]
-    fn a_pid_of_another_process_is_not_ours() {
+    fn a_pid_file_that_names_another_process_is_ignored_even_if_the_start_time_matches() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("x.pid"), format!("{} 1\n", std::process::id())).unwrap();
-        assert!(Daemon::new(dir.path(), dir.path(), "x").pid().is_none());
+        let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
+        let (daemon, agent) = (Daemon::api_server(&layout), layout.node_dir("n").join("agent"));
+        [&layout.run(), &agent].into_iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
+        let other = ProcessId::of(i32::try_from(std::process::id()).unwrap()).unwrap();
+        fs::write(daemon.pid_file(), format!("{} {}\n", other.pid, other.start_time)).unwrap();
+        assert!(daemon.recorded() == Some(other) && daemon.has_exited());
+        addax_agent::supervise::process::write_pid_file(&agent, &other).unwrap();
+        forget_foreign_data_planes(&layout, "n").unwrap();
+        assert!(!agent.join(PID_FILE).exists());
     }
 }
