@@ -51,10 +51,10 @@ fi
 # Debian has no Helm, and its kubectl is too old.
 from_conda() {
 	command -v "$1" >/dev/null && return
-	folder=$(mktemp -d)
-	{ micromamba create -q -y -p "$folder/env" -c conda-forge "$2" >/dev/null && install "$folder/env/bin/$1" /usr/local/bin; } ||
+	work=$(mktemp -d)
+	{ micromamba create -q -y -p "$work/env" -c conda-forge "$2" >/dev/null && install "$work/env/bin/$1" /usr/local/bin; } ||
 		echo "cannot install $1 with micromamba; install it yourself, or the tests that need it will fail" >&2
-	rm -r "$folder"
+	rm -r "$work"
 }
 from_conda helm kubernetes-helm=4.2
 from_conda kubectl 'kubernetes-client>=1.31'

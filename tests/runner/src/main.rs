@@ -92,7 +92,11 @@ impl Job {
         let output = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
         let results = output.lines().filter(|line| line.starts_with("test result:"));
         // Child processes and documentation tests print such lines too. The last one that counts a test is the job's own.
-        let summary = results.rev().find(|line| !line.contains("ok. 0 passed")).or(output.lines().last()).unwrap_or("");
+        let summary = results
+            .rev()
+            .find(|line| !line.contains("ok. 0 passed"))
+            .or(output.lines().rfind(|line| !line.is_empty()))
+            .unwrap_or("");
         let ran_all = self.tests.is_none_or(|count| summary.contains(&format!("ok. {count} passed")));
         let shown: Vec<_> = output.lines().filter(|line| !line.ends_with(" ... ok")).collect();
         ensure!(status.success() && ran_all, "{status}; full output in {}\n{}", log.display(), shown.join("\n"));
@@ -109,7 +113,10 @@ fn plan(args: &Args, binaries: &[Binary], target: &Path) -> Result<Vec<Job>> {
             let path = format!("{}::{test}", binary.name);
             let tier = classify(&path, ignored.as_deref(), binary.is_end_to_end)?;
             let Some(tier) = tier.filter(|_| args.matches(&path)) else { continue };
-            let name: Vec<_> = path.split("::").take(if binary.is_end_to_end { 2 } else { 1 }).collect();
+            // The embedded API server starts quickly, so each module of the controller suite can have its own.
+            let depth =
+                if path.starts_with("controllers::embedded::") { 3 } else { 1 + usize::from(binary.is_end_to_end) };
+            let name: Vec<_> = path.split("::").take(depth).collect();
             groups.entry((tier, name.join("::"))).or_default().insert(test);
         }
         for ((tier, name), tests) in groups {
@@ -130,7 +137,7 @@ fn plan(args: &Args, binaries: &[Binary], target: &Path) -> Result<Vec<Job>> {
         job.command.args(arguments);
         jobs.extend(args.matches(name).then_some(job));
     }
-    let rank = |job: &Job| LONGEST.iter().position(|name| *name == job.name).unwrap_or(usize::MAX);
+    let rank = |job: &Job| LONGEST.iter().position(|start| job.name.starts_with(start)).unwrap_or(usize::MAX);
     jobs.sort_by_key(|job| (rank(job), std::cmp::Reverse(job.tests), job.name.clone()));
     Ok(jobs)
 }

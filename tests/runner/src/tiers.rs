@@ -101,16 +101,22 @@ const PREFIXES: &[(&str, Tier)] = &[
     ("sim::planted::", Simulation),
     ("model::", Simulation),
     ("store::", Simulation),
+    ("step::", Simulation),
 ];
 
-/// Jobs that start first, longest first, so that none of them runs alone at the end.
+/// Prefixes of the jobs that start first, longest first, so that none of them runs alone at the end.
 pub const LONGEST: &[&str] = &[
     "faults::crash_table",
     "controllers::real",
-    "controllers::embedded",
     "guest::guest_nvme",
     "faults::snapshot_deaths",
     "faults::manager_faults",
+    "cluster::demo",
+    "addax_plan",
+    "addax_engine",
+    "controllers::embedded",
+    "addax_agent",
+    "format",
 ];
 
 /// The tier of the test at `path` (`BINARY::MODULE::NAME`), or `None` for the entry point of a child process.

@@ -2,7 +2,7 @@
 //! with real managers and modelled agents (`control/sim`).
 //!
 //! A server takes long to start, so scenarios of each take turns on one cluster, which is [tidied](Cluster::tidy) after each and
-//! made anew after a failure. The scenarios on the real server need Go, so they are
+//! recreated after a failure. The scenarios on the real server need Go, so they are
 //! ignored by default and belong to the `kubernetes` tier. `RUST_LOG=addax_manager=debug` shows what managers do.
 #![allow(clippy::unwrap_used)]
 

@@ -1,5 +1,5 @@
 //! SPDK's hosts make the same of Addax's target as of SPDK's own: each tool runs against both, set up by the same calls, and what it
-//! reports is compared. `discover` and `arbitration` cannot do without hugepages.
+//! reports is compared. `discover` and `arbitration` need hugepages.
 
 use std::collections::BTreeMap;
 use std::io::Write;

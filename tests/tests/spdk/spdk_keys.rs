@@ -1,4 +1,4 @@
-//! TLS and DH-HMAC-CHAP with a stock SPDK, both ways at once.
+//! TLS and DH-HMAC-CHAP with upstream SPDK, in both directions.
 //!
 //! Data goes from an NBD client to the engine's initiator, to SPDK's target, to SPDK's initiator, to the engine's target and to a file.
 

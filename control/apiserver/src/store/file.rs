@@ -3,7 +3,7 @@
 //! Only the flusher thread touches the files after they are opened. A lock file keeps a second process away.
 //!
 //! The second copy, `<data file>.copy`, receives each frame before the commit is acknowledged, but it is synced lazily so that a
-//! commit waits for only one sync. A failure to write the copy never fails a commit; the copy is rewritten later.
+//! commit waits for only one sync. A failure to write the second copy never fails a commit; the second copy is rewritten later.
 
 use std::{
     collections::BTreeMap,
@@ -86,7 +86,7 @@ impl DataFile {
             tracing::warn!(cut_bytes = bytes.len() - scan.good_bytes, "cutting the torn tail of the data file");
             file.set_len(good_bytes).map_err(io)?;
         }
-        // A killed process may have left its last frame in the page cache. The copy must not get ahead of the disk.
+        // A killed process may have left its last frame in the page cache. The second copy must not get ahead of the disk.
         file.sync_all().and_then(|()| file.seek(SeekFrom::Start(good_bytes))).map_err(io)?;
         let now = Instant::now();
         let mut this = Self {

@@ -1,7 +1,7 @@
 //! Decides whether the data file can be trusted, and otherwise recovers objects from it and from its second copy. No I/O.
 //!
-//! The second copy receives the same bytes as the data file, each frame after it is durable there. The copy may therefore lag,
-//! but anything that only the copy has was committed. That distinguishes a write that a crash interrupted from a damaged last
+//! The second copy receives the same bytes as the data file, each frame after it is durable there. The second copy may therefore lag,
+//! but anything that only the second copy has was committed. That distinguishes a write that a crash interrupted from a damaged last
 //! frame, and it reveals a data file that was truncated, deleted or replaced by an older one.
 
 use std::collections::BTreeMap;
@@ -41,7 +41,7 @@ pub(super) fn check(file: Option<&[u8]>, copy: Option<&[u8]>) -> Result<Scan, Da
         _ => Damage::Corrupt(0),
     })?;
     let copy = copy.unwrap_or_default();
-    // Only a copy that ends before the bad bytes shows that they were never committed.
+    // Only a second copy that ends before the bad bytes shows that they were never committed.
     if scan.good_bytes < file.len() && !(FILE_MAGIC.len()..=scan.good_bytes).contains(&copy.len()) {
         return Err(Damage::Corrupt(scan.good_bytes as u64));
     }
@@ -92,7 +92,7 @@ impl Recovered {
 pub(super) fn recover(file: &[u8], copy: &[u8]) -> Recovered {
     let mut found = Recovered::default();
     found.add(copy);
-    // An old data file must not bring back objects whose deletion the copy has already compacted away.
+    // An old data file must not bring back objects whose deletion the second copy has already compacted away.
     found.is_from_intact_copy =
         log::scan(copy).is_ok_and(|scan| scan.good_bytes == copy.len()) && found.revision >= last_revision(file);
     if found.is_from_intact_copy {

@@ -240,7 +240,10 @@ fn any_damage_to_the_data_file_is_detected_and_the_copy_supplies_every_object() 
             assert!(salvage::check(Some(damaged), Some(&bytes)).is_err(), "byte {at}");
             assert!(!salvage::is_other_format(damaged, &bytes), "byte {at}");
             assert_eq!(salvage::recover(damaged, &bytes).records, intact, "byte {at}");
-            assert!(salvage::check(Some(&bytes), Some(damaged)).is_ok(), "only the copy is damaged at byte {at}");
+            assert!(
+                salvage::check(Some(&bytes), Some(damaged)).is_ok(),
+                "only the second copy is damaged at byte {at}"
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The device against a stock `spdk_tgt`, taken from `$SPDK_DIR/build/bin`.
+//! The device against upstream `spdk_tgt`, taken from `$SPDK_DIR/build/bin`.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
