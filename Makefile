@@ -60,7 +60,7 @@ test-all: setup ## Run every tier except the manual one
 	$(MAKE) test TIER=all
 
 guest: setup ## Run the tests with a real Linux kernel as the host
-	$(MAKE) test TIER=guest
+	$(MAKE) test TIER='guest guest-extended'
 
 k8s: setup ## Run the tests on a real kube-apiserver
 	$(MAKE) test TIER=kubernetes
