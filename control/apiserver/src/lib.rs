@@ -1,4 +1,4 @@
-//! The embedded API server: a Kubernetes-style API for Addax's kinds on one crash-safe file, for machines without a
+//! The embedded API server: a Kubernetes-style API for Addax's kinds on a crash-safe file, for machines without a
 //! cluster and for tests. Plain `kubectl` and the `kube` crate work against it.
 //!
 //! ```text

@@ -126,6 +126,9 @@ impl Embedded {
             Some(path) => Store::open(path, config.store.clone())?,
             None => Store::in_memory(config.store.clone()),
         });
+        if let Some(salvage) = store.salvage() {
+            tracing::error!("{salvage}");
+        }
         let api = Api { registry, store, clock: config.clock.clone(), hooks: config.hooks };
         api.seed().await?;
         let shutdown = CancellationToken::new();

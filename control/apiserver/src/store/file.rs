@@ -263,10 +263,10 @@ fn salvage_file(
     if salvage::is_other_format(file, copy) {
         return Err(StoreError::OtherFormat(path.display().to_string()));
     }
-    let failed = |source| StoreError::Salvage {
+    let failed = |cause| StoreError::Salvage {
         path: path.display().to_string(),
         damage: damage.clone(),
-        source: Arc::new(source),
+        cause: Arc::new(cause),
     };
     let recovered = salvage::recover(file, copy);
     let parsed = |(key, record): (Key, log::Record)| Some((key, serde_json::from_slice(&record.value?).ok()?));
@@ -284,7 +284,6 @@ fn salvage_file(
     let numbered = objects.iter().zip(first..).map(|((key, value), revision)| (key, revision, value));
     let bytes = encode_base(numbered, first + objects.len() as u64).map_err(failed)?;
     replace(path, &bytes).map_err(failed)?;
-    tracing::error!("{salvaged}");
     Ok((bytes, salvaged))
 }
 

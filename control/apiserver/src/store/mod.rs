@@ -1,4 +1,4 @@
-//! The object store: a crash-safe, ordered, watchable map from [`Key`] to JSON object, on one file or in memory.
+//! The object store: a crash-safe, ordered, watchable map from [`Key`] to JSON object, on disk or in memory.
 //!
 //! *What it is.* One global revision counter; every change takes the next revision and is compared with the revision the
 //! writer expects. The store stamps `metadata.resourceVersion` with the revision, so stored values must be objects that
@@ -89,7 +89,7 @@ pub enum StoreError {
     OtherFormat(String),
     /// The data file is damaged, and the salvaged objects cannot be written.
     #[error(
-        "data file {path} {damage}, and its replacement cannot be written: {source}; no data was discarded; \
+        "data file {path} {damage}, and its replacement cannot be written: {cause}; no data was discarded; \
          free some space on its file system or correct that error, then start again"
     )]
     Salvage {
@@ -98,7 +98,7 @@ pub enum StoreError {
         /// What is wrong with it.
         damage: Damage,
         /// The system's error.
-        source: Arc<std::io::Error>,
+        cause: Arc<std::io::Error>,
     },
     /// The data file cannot be opened.
     #[error("cannot open data file {path}: {source}")]
