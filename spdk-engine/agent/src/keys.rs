@@ -9,8 +9,7 @@
 //! *When things fail.* What a call that was given up has left is removed when the data plane is next greeted.
 
 use std::collections::BTreeSet;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -27,6 +26,7 @@ use zeroize::Zeroizing;
 
 use crate::error::{AgentError, blocking};
 use crate::rpc::{AttachParams, CALL_DEADLINE, RpcError};
+use crate::state::reserve::with_space;
 use crate::supervise::Plane;
 
 /// Begins the name of every key that is lent.
@@ -263,9 +263,11 @@ impl Plane {
     async fn add_key(&self, name: &str, key: Key) -> Result<(), AgentError> {
         let path = self.key_file(name);
         let params = json!({"name": name, "path": path.display().to_string()});
+        let runtime_dir = self.runtime_dir.clone();
         let write = move || {
             let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path);
-            let written = file.and_then(|mut file| file.write_all(key.text().as_bytes()));
+            let written =
+                file.and_then(|file| with_space(&runtime_dir, || file.write_all_at(key.text().as_bytes(), 0)));
             written.map_err(|error| AgentError::Unavailable(format!("cannot write {}: {error}", path.display())))
         };
         blocking(write).await??;

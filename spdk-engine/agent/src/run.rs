@@ -23,7 +23,7 @@ use crate::machine::Machine;
 use crate::replica::{ReplicaContext, Replicas};
 use crate::server::Services;
 use crate::state::slots::SlotsError;
-use crate::state::{DiskStore, EngineStore};
+use crate::state::{DiskStore, EngineStore, reserve};
 use crate::supervise::images::Images;
 use crate::supervise::isolated::Isolator;
 use crate::supervise::{self, PlaneStatus, Supervision};
@@ -167,7 +167,7 @@ impl Agent {
         let runtime_dir = config.runtime_dir.clone();
         let unusable = |source| RunError::RuntimeDir { path: config.runtime_dir.clone(), source };
         let made = runtime_dir.clone();
-        blocking(move || std::fs::create_dir_all(made)).await?.map_err(unusable)?;
+        blocking(move || std::fs::create_dir_all(&made).map(|()| reserve::create(&made))).await?.map_err(unusable)?;
         let open = move || Ok::<_, SlotsError>((DiskStore::open(&runtime_dir)?, EngineStore::open(&runtime_dir)?));
         let (disk_store, store) = blocking(open).await??;
         let listen = |source| RunError::Listen { address: config.listen, source };

@@ -10,13 +10,12 @@
 //! *When things fail.* A file that cannot be read stops the agent's start: without it a disk might be mistaken. A write
 //! that fails changes nothing here, so that the same change is written when it is asked for again.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::slots::{Slots, SlotsError};
+use super::table::{Row, Table};
 
 /// Where a disk's bytes are.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,64 +101,14 @@ pub struct DiskRecord {
     pub forming: Option<Forming>,
 }
 
-/// The file of disks.
-#[derive(Debug)]
-pub struct DiskStore {
-    slots: Slots,
-    records: BTreeMap<String, DiskRecord>,
-}
+/// The disks of this node, by name.
+pub type DiskStore = Table<DiskRecord>;
 
-impl DiskStore {
-    /// Opens the file in the runtime folder.
-    ///
-    /// # Errors
-    /// See [`SlotsError`].
-    pub fn open(runtime_dir: &Path) -> Result<Self, SlotsError> {
-        let (slots, payload) = Slots::open(runtime_dir, "disks")?;
-        let records = match payload {
-            None => BTreeMap::new(),
-            Some(payload) => serde_json::from_slice(&payload)
-                .map_err(|error| SlotsError::Corrupt { path: runtime_dir.join("disks"), detail: error.to_string() })?,
-        };
-        Ok(Self { slots, records })
-    }
+impl Row for DiskRecord {
+    const FILE: &str = "disks";
 
-    /// All disks.
-    pub fn all(&self) -> impl Iterator<Item = &DiskRecord> {
-        self.records.values()
-    }
-
-    /// Makes a disk's record durable.
-    ///
-    /// # Errors
-    /// See [`SlotsError`].
-    pub fn put(&mut self, record: &DiskRecord) -> Result<(), SlotsError> {
-        if self.records.get(&record.wish.name) == Some(record) {
-            return Ok(());
-        }
-        let mut next = self.records.clone();
-        next.insert(record.wish.name.clone(), record.clone());
-        self.write(next)
-    }
-
-    /// Forgets a disk durably.
-    ///
-    /// # Errors
-    /// See [`SlotsError`].
-    pub fn remove(&mut self, name: &str) -> Result<(), SlotsError> {
-        let mut next = self.records.clone();
-        match next.remove(name) {
-            Some(_) => self.write(next),
-            None => Ok(()),
-        }
-    }
-
-    fn write(&mut self, next: BTreeMap<String, DiskRecord>) -> Result<(), SlotsError> {
-        // Plain maps of strings and numbers always serialise.
-        let payload = serde_json::to_vec(&next).unwrap_or_default();
-        self.slots.write(&payload)?;
-        self.records = next;
-        Ok(())
+    fn key(&self) -> &str {
+        &self.wish.name
     }
 }
 
@@ -195,45 +144,5 @@ mod tests {
         store.remove("d1").unwrap();
         store.remove("d1").unwrap();
         assert_eq!(DiskStore::open(dir.path()).unwrap().all().count(), 2);
-    }
-
-    #[test]
-    fn a_write_that_failed_is_done_when_it_is_asked_for_again() {
-        let dir = tempfile::tempdir().unwrap();
-        let wish = DiskWish {
-            name: "d".to_owned(),
-            place: Place::Block { path: "/dev/sdb".into() },
-            create: false,
-            erase: String::new(),
-            uuid: None,
-            device: String::new(),
-        };
-        let record = DiskRecord { wish, identity: None, forming: None };
-        let mut store = DiskStore::open(dir.path()).unwrap();
-        // Folders in the place of both files: nothing can be written.
-        let block = |made: bool| {
-            for file in ["disks.a", "disks.b"].map(|file| dir.path().join(file)) {
-                let kept = PathBuf::from(format!("{}.kept", file.display()));
-                if made {
-                    let _ = std::fs::rename(&file, &kept);
-                    std::fs::create_dir(&file).unwrap();
-                } else {
-                    std::fs::remove_dir(&file).unwrap();
-                    let _ = std::fs::rename(&kept, &file);
-                }
-            }
-        };
-        block(true);
-        store.put(&record).unwrap_err();
-        assert_eq!(store.all().count(), 0);
-        block(false);
-        store.put(&record).unwrap();
-        assert_eq!(DiskStore::open(dir.path()).unwrap().all().count(), 1);
-        block(true);
-        store.remove("d").unwrap_err();
-        assert_eq!(store.all().count(), 1);
-        block(false);
-        store.remove("d").unwrap();
-        assert_eq!(DiskStore::open(dir.path()).unwrap().all().count(), 0);
     }
 }

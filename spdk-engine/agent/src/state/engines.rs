@@ -10,13 +10,12 @@
 //! Engines that managers still want are asked for again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use addax_api::access::Frontend;
 use serde::{Deserialize, Serialize};
 
 use super::Terms;
-use super::slots::{Slots, SlotsError};
+use super::table::{Row, Table};
 use crate::keys::Keys;
 use crate::rpc::MirrorOptions;
 
@@ -118,62 +117,14 @@ impl EngineWish {
     }
 }
 
-/// The file of wishes.
-#[derive(Debug)]
-pub struct EngineStore {
-    slots: Slots,
-    wishes: BTreeMap<String, EngineWish>,
-}
+/// The engines that this node holds, by volume.
+pub type EngineStore = Table<EngineWish>;
 
-impl EngineStore {
-    /// Opens the file in the runtime folder.
-    ///
-    /// # Errors
-    /// See [`SlotsError`].
-    pub fn open(runtime_dir: &Path) -> Result<Self, SlotsError> {
-        let (slots, payload) = Slots::open(runtime_dir, "engines")?;
-        let wishes = match payload {
-            None => BTreeMap::new(),
-            Some(payload) => serde_json::from_slice(&payload).map_err(|error| SlotsError::Corrupt {
-                path: runtime_dir.join("engines"),
-                detail: error.to_string(),
-            })?,
-        };
-        Ok(Self { slots, wishes })
-    }
+impl Row for EngineWish {
+    const FILE: &str = "engines";
 
-    /// All wishes.
-    pub fn all(&self) -> impl Iterator<Item = &EngineWish> {
-        self.wishes.values()
-    }
-
-    /// Makes a wish durable.
-    ///
-    /// # Errors
-    /// See [`SlotsError`].
-    pub fn put(&mut self, wish: &EngineWish) -> Result<(), SlotsError> {
-        if self.wishes.get(&wish.volume) == Some(wish) {
-            return Ok(());
-        }
-        self.wishes.insert(wish.volume.clone(), wish.clone());
-        self.write()
-    }
-
-    /// Forgets a volume durably.
-    ///
-    /// # Errors
-    /// See [`SlotsError`].
-    pub fn remove(&mut self, volume: &str) -> Result<(), SlotsError> {
-        match self.wishes.remove(volume) {
-            Some(_) => self.write(),
-            None => Ok(()),
-        }
-    }
-
-    fn write(&mut self) -> Result<(), SlotsError> {
-        // Plain maps of strings and numbers always serialise.
-        let payload = serde_json::to_vec(&self.wishes).unwrap_or_default();
-        self.slots.write(&payload)
+    fn key(&self) -> &str {
+        &self.volume
     }
 }
 

@@ -12,7 +12,9 @@
 
 mod disks;
 mod engines;
+pub(crate) mod reserve;
 pub mod slots;
+mod table;
 mod terms;
 
 pub use disks::{DiskIdentity, DiskRecord, DiskStore, DiskWish, Forming, Place};

@@ -4,7 +4,9 @@
 //! payload. A write goes to the file that does not hold the latest record.
 //!
 //! *Invariants.* [`Slots::write`] returns only when file and folder are on the disk. A crash at any point of a write
-//! leaves the other file, hence the record before. A record counts only when its checksum fits.
+//! leaves the other file, hence the record before. A record counts only when its checksum fits. The first record is
+//! renamed into place, so that an interrupted first write leaves no record rather than a damaged one. Later records overwrite
+//! their file in place, which needs no free space; a file that has to grow can use the [`reserve`].
 //!
 //! *When things fail.* One bad file: the other counts, and the next write replaces the bad one. Both bad, or one bad
 //! and the other absent: [`SlotsError::Corrupt`]; what cannot be read is never taken for "nothing there".
@@ -15,6 +17,8 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
+
+use super::reserve;
 
 const MAGIC: &str = "addax-slot-1";
 const SUFFIXES: [&str; 2] = ["a", "b"];
@@ -118,18 +122,27 @@ impl Slots {
     /// Makes `payload` the record. It is durable when this returns.
     ///
     /// # Errors
-    /// [`SlotsError::Io`]: the record is the one before, or this one; the next write settles it.
+    /// [`SlotsError::Io`]: readers find the previous record. After a power loss they may find this one instead, until the
+    /// next write has succeeded.
     pub fn write(&mut self, payload: &[u8]) -> Result<(), SlotsError> {
         crate::steps::before("state");
         let sequence = self.sequence + 1;
-        let path = self.path(self.next);
-        // Some records hold keys.
-        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
-        let mut file = file.map_err(io_error(&path))?;
-        file.set_permissions(std::fs::Permissions::from_mode(0o600)).map_err(io_error(&path))?;
-        file.write_all(&encode(sequence, payload)).map_err(io_error(&path))?;
-        file.sync_all().map_err(io_error(&path))?;
-        sync_folder(&self.folder)?;
+        let (path, bytes) = (self.path(self.next), encode(sequence, payload));
+        let staged = path.with_added_extension("new");
+        let written = reserve::with_space(&self.folder, || {
+            if self.sequence == 0 {
+                overwrite(&staged, &bytes)?;
+                fs::rename(&staged, &path)?;
+            } else {
+                overwrite(&path, &bytes)?;
+            }
+            File::open(&self.folder)?.sync_all()
+        });
+        if let Err(error) = written {
+            // After a failed sync the page cache holds a complete record that a reader would take for a durable one.
+            let _ = (fs::remove_file(&staged), fs::remove_file(&path));
+            return Err(io_error(&path)(error));
+        }
         self.sequence = sequence;
         self.next = 1 - self.next;
         Ok(())
@@ -149,6 +162,16 @@ impl Slots {
         self.next = 0;
         Ok(())
     }
+}
+
+/// Replaces the content of a file durably, reusing the blocks that it has.
+fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    // Some records hold keys.
+    let mut file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+    file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    file.write_all(bytes)?;
+    file.set_len(bytes.len() as u64)?;
+    file.sync_all()
 }
 
 /// Removes a file; absent is fine.
@@ -271,6 +294,17 @@ mod tests {
         assert!(error.to_string().contains("a: no header, b: absent"), "{error}");
         fs::write(dir.path().join("r.b"), b"addax-slot-1 1 1 0\nx").unwrap();
         assert!(latest(dir.path()).unwrap_err().to_string().contains("b: bad checksum"));
+    }
+
+    #[test]
+    fn an_interrupted_first_write_leaves_no_record() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("r.a.new"), b"addax-slot-1 1 and more bytes than the next record has".repeat(9))
+            .unwrap();
+        let (mut slots, payload) = Slots::open(dir.path(), "r").unwrap();
+        assert_eq!(payload, None);
+        slots.write(b"1").unwrap();
+        assert_eq!(latest(dir.path()).unwrap(), Some(b"1".to_vec()));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use super::images::Images;
 use super::{PlaneStatus, Supervision};
 use crate::error::{AgentError, blocking};
 use crate::run::{DataPlaneConfig, limit_rebuilds};
+use crate::state::reserve::with_space;
 
 /// How many there may be on a node.
 pub const PORTS: u16 = 1000;
@@ -61,11 +62,12 @@ impl Isolator {
             self.runtime_dir.display()
         );
         let take = move || {
-            fs::create_dir_all(this.runtime_dir.join(FOLDER)).ok()?;
+            with_space(&this.runtime_dir, || fs::create_dir_all(this.runtime_dir.join(FOLDER))).ok()?;
             // One that is taken is not tried: its process may be about to listen.
             let is_free =
                 |port| !this.folder(port).exists() && TcpListener::bind(SocketAddr::new(address.ip(), port)).is_ok();
-            ports.into_iter().find(|port| is_free(*port) && fs::create_dir(this.folder(*port)).is_ok())
+            let create = |port| with_space(&this.runtime_dir, || fs::create_dir(this.folder(port)));
+            ports.into_iter().find(|port| is_free(*port) && create(*port).is_ok())
         };
         blocking(take).await?.ok_or(AgentError::Unavailable(none))
     }

@@ -114,6 +114,8 @@ pub struct Plane {
     pub version: String,
     /// The process.
     pub process: ProcessId,
+    /// The directory of its pid file, in or below the agent's state directory.
+    pub(crate) runtime_dir: PathBuf,
     methods: BTreeSet<String>,
     pub(crate) lent: Lent,
 }
@@ -440,7 +442,9 @@ impl Supervisor {
                 }
             }
             let socket = self.config.socket.clone();
-            let plane = Plane { client, socket, instance, version, process, methods, lent: Lent::default() };
+            let runtime_dir = self.config.runtime_dir.clone();
+            let plane =
+                Plane { client, socket, instance, version, process, runtime_dir, methods, lent: Lent::default() };
             plane.sweep_keys().await;
             Ok(plane)
         };

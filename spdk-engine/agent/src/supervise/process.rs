@@ -20,6 +20,8 @@ use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 
+use crate::state::reserve;
+
 /// Name of the pid file in the runtime folder.
 pub const PID_FILE: &str = "data-plane.pid";
 /// Name of the data plane's log in the runtime folder.
@@ -92,9 +94,12 @@ pub fn read_pid_file(runtime_dir: &Path) -> Option<ProcessId> {
 /// The file system's.
 pub fn write_pid_file(runtime_dir: &Path, process: &ProcessId) -> io::Result<()> {
     let new = runtime_dir.join(format!("{PID_FILE}.new"));
-    let mut file = fs::File::create(&new)?;
-    file.write_all(&serde_json::to_vec(process)?)?;
-    file.sync_all()?;
+    let bytes = serde_json::to_vec(process)?;
+    reserve::with_space(runtime_dir, || {
+        let mut file = fs::File::create(&new)?;
+        file.write_all(&bytes)?;
+        file.sync_all()
+    })?;
     fs::rename(new, runtime_dir.join(PID_FILE))
 }
 

@@ -1,0 +1,127 @@
+//! A map from names to records that is stored as one JSON document in two slots.
+//!
+//! *Invariants.* The map in memory changes only after the write has succeeded. A call that returns `Ok` has left exactly that
+//! map on the disk: after a failed write, the next call writes even if it changes nothing.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::slots::{Slots, SlotsError};
+
+/// A record of a [`Table`].
+pub trait Row: Clone + PartialEq + Serialize + DeserializeOwned {
+    /// Name of the table's files, without suffix.
+    const FILE: &str;
+
+    /// The name under which the record is stored.
+    fn key(&self) -> &str;
+}
+
+/// The durable records of one kind.
+#[derive(Debug)]
+pub struct Table<T> {
+    slots: Slots,
+    rows: BTreeMap<String, T>,
+    /// The last write failed, so the disk may hold either version.
+    uncertain: bool,
+}
+
+impl<T: Row> Table<T> {
+    /// Opens the table in the agent's state directory.
+    ///
+    /// # Errors
+    /// See [`SlotsError`].
+    pub fn open(directory: &Path) -> Result<Self, SlotsError> {
+        let (slots, payload) = Slots::open(directory, T::FILE)?;
+        let rows = payload.map(|payload| serde_json::from_slice(&payload)).transpose();
+        let rows =
+            rows.map_err(|error| SlotsError::Corrupt { path: directory.join(T::FILE), detail: error.to_string() })?;
+        Ok(Self { slots, rows: rows.unwrap_or_default(), uncertain: false })
+    }
+
+    /// All records, ordered by name.
+    pub fn all(&self) -> impl Iterator<Item = &T> {
+        self.rows.values()
+    }
+
+    /// Adds or replaces a record durably.
+    ///
+    /// # Errors
+    /// See [`SlotsError`].
+    pub fn put(&mut self, row: &T) -> Result<(), SlotsError> {
+        self.set(row.key(), Some(row))
+    }
+
+    /// Removes a record durably. An absent record is not an error.
+    ///
+    /// # Errors
+    /// See [`SlotsError`].
+    pub fn remove(&mut self, key: &str) -> Result<(), SlotsError> {
+        self.set(key, None)
+    }
+
+    fn set(&mut self, key: &str, row: Option<&T>) -> Result<(), SlotsError> {
+        if self.rows.get(key) == row && !self.uncertain {
+            return Ok(());
+        }
+        let mut next: BTreeMap<&str, &T> = self.rows.iter().map(|(key, row)| (key.as_str(), row)).collect();
+        match row {
+            Some(row) => next.insert(key, row),
+            None => next.remove(key),
+        };
+        self.uncertain = true;
+        // Plain maps of strings and numbers always serialise.
+        self.slots.write(&serde_json::to_vec(&next).unwrap_or_default())?;
+        self.uncertain = false;
+        match row {
+            Some(row) => self.rows.insert(key.to_owned(), row.clone()),
+            None => self.rows.remove(key),
+        };
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    impl Row for String {
+        const FILE: &str = "words";
+
+        fn key(&self) -> &str {
+            self
+        }
+    }
+
+    #[test]
+    fn a_retry_after_a_failed_write_fails_until_it_has_written() {
+        let root = tempfile::tempdir().unwrap();
+        let (directory, moved) = (root.path().join("state"), root.path().join("moved"));
+        fs::create_dir(&directory).unwrap();
+        let mut table = Table::<String>::open(&directory).unwrap();
+        let stored = || Table::<String>::open(&directory).unwrap().all().count();
+        let word = "word".to_owned();
+
+        fs::rename(&directory, &moved).unwrap();
+        table.put(&word).unwrap_err();
+        table.put(&word).unwrap_err();
+        fs::rename(&moved, &directory).unwrap();
+        assert_eq!((table.all().count(), stored()), (0, 0));
+        table.put(&word).unwrap();
+        assert_eq!(stored(), 1);
+
+        fs::rename(&directory, &moved).unwrap();
+        table.remove(&word).unwrap_err();
+        table.remove(&word).unwrap_err();
+        // The failed removal may have reached the disk, so the unchanged record has to be written again.
+        table.put(&word).unwrap_err();
+        fs::rename(&moved, &directory).unwrap();
+        table.remove(&word).unwrap();
+        assert_eq!(stored(), 0);
+    }
+}
