@@ -24,6 +24,18 @@ pub const DISK_REMOVING: &str = "Removing";
 pub const DISK_FOUND: &str = "Found";
 /// Reason of a disk that is not ready: another node has it, or another device of the same one has its lvstore.
 pub const DISK_DUPLICATE: &str = "DuplicateDisk";
+/// Reason of a disk that is not ready: its path is gone. The disk is still open, and its replicas serve as rebuild sources.
+pub const DISK_UNLINKED: &str = "DeviceUnlinked";
+/// Reason of a disk that is not ready: its path leads to another device. The disk is still open, as with [`DISK_UNLINKED`].
+pub const DISK_REPLACED: &str = "DeviceReplaced";
+/// Reason of a disk that is not ready: its device or file system has become read-only. The disk is still open.
+pub const DISK_READ_ONLY: &str = "DeviceReadOnly";
+/// Reason of a disk that is not ready: its device fails or does not complete I/O. The disk stays open while part of it is readable.
+pub const DISK_FAILED: &str = "DeviceFailed";
+/// Reason of a disk that is not ready: its device was truncated or overwritten while in use. The disk is closed.
+pub const DISK_OVERWRITTEN: &str = "DeviceOverwritten";
+/// Condition of a disk, present only while it is true: the device is larger than the lvstore, and the lvstore cannot grow.
+pub const CONDITION_GROWTH_BLOCKED: &str = "GrowthBlocked";
 
 /// What the node should be.
 #[derive(CustomResource, Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -325,9 +337,17 @@ pub struct DiskStatus {
     #[serde(default)]
     pub storage_maximum: i64,
 
-    /// Free now, rounded down so that it does not change with every write.
+    /// Free space of the lvstore, or of the file system under a disk file if that is less. Under load it is updated every 10 seconds.
     #[serde(default)]
     pub storage_available: i64,
+
+    /// Space that replicas and other lvols have allocated.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub storage_used: i64,
+
+    /// Space of the file system under a disk file; absent for other types of disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_system: Option<FileSystemSpace>,
 
     /// What lvols that are no copies of ours may take.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -355,6 +375,16 @@ pub struct DiskStatus {
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
+}
+
+/// Space of the file system under a disk file. Changes of less than one percent that other files cause are not reported.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct FileSystemSpace {
+    /// Capacity, in bytes.
+    pub size: i64,
+    /// Free space, in bytes.
+    pub available: i64,
 }
 
 /// An lvol on a disk that is no copy of ours.

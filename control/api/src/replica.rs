@@ -133,6 +133,11 @@ pub struct ReplicaStatus {
     #[schemars(range(min = 0))]
     pub size: i64,
 
+    /// Bytes that the replica's head occupies on its disk, excluding snapshots.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0))]
+    pub allocated_bytes: i64,
+
     /// Whether no engine has ever used it, so that it holds no data of any volume; absent until its agent has said so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fresh: Option<bool>,

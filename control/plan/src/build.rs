@@ -228,6 +228,7 @@ impl AgentBuilder {
             message: String::new(),
             address: Some(address(name).data()),
             size_bytes: 1 << 20,
+            allocated_bytes: 0,
             fresh,
             source: String::new(),
             snapshots: Some(BTreeMap::new()),

@@ -7,8 +7,8 @@
 //! those that the spec has no more; what it finds goes into the status. A name that has got another device since is first
 //! forgotten with the old one.
 //!
-//! *Invariants.* At rest nothing is written: free space is rounded down to steps of a hundredth of the disk, because it
-//! moves with every write of every volume. Once an lvstore stands in the status, another one never takes its place, as long
+//! *Invariants.* An idle node causes no writes. Free space is exact; the agent limits how often it reports a change.
+//! Once an lvstore stands in the status, another one never takes its place, as long
 //! as the disk is in the spec. An lvstore that stands in the status of another node is not used: an lvstore that the agent
 //! has found is opened only after it stands in this one's. A remote namespace that another node declares is not even looked
 //! at, unless the claim of this one comes first (see [`twin`]).
@@ -17,8 +17,8 @@ mod events;
 
 use addax_api::condition;
 use addax_api::node::{
-    BLOCK_SIZE, CONDITION_READY, CONDITION_SCHEDULABLE, DISK_DUPLICATE, DISK_FOUND, DISK_REMOVING, DiskSpec,
-    DiskStatus, DiskType,
+    BLOCK_SIZE, CONDITION_GROWTH_BLOCKED, CONDITION_READY, CONDITION_SCHEDULABLE, DISK_DUPLICATE, DISK_FOUND,
+    DISK_REMOVING, DiskSpec, DiskStatus, DiskType,
 };
 use addax_api::setting::Settings;
 use addax_api::{LABEL_NODE, NAMESPACE, Node, NodeSpec, ResourceExt};
@@ -231,7 +231,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         status.device = seen.device.clone();
         status.fingerprint = seen.fingerprint.clone();
         if refused.is_none() {
-            measure(status, seen);
+            measure(status, seen, now);
         }
     }
     status.scheduled_replicas = scheduled_replicas(observed, node, disk, status.cluster_size).collect();
@@ -261,18 +261,24 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     condition::set(conditions, CONDITION_SCHEDULABLE, schedulable, reason, &message, now);
 }
 
-fn measure(status: &mut DiskStatus, seen: &AgentDisk) {
-    let step = (seen.size_bytes / 100).max(1);
+fn measure(status: &mut DiskStatus, seen: &AgentDisk, now: Timestamp) {
     status.disk_uuid = seen.uuid.clone();
     status.lvstore = seen.lvstore.clone();
     status.cluster_size = seen.cluster_bytes;
     status.block_size = seen.block_bytes;
     status.no_overcommit = seen.no_overcommit;
     status.storage_maximum = seen.size_bytes;
-    status.storage_available = seen.available_bytes / step * step;
+    status.storage_available = seen.available_bytes;
+    status.storage_used = seen.used_bytes;
+    status.file_system = seen.file_system;
     status.storage_unmanaged = seen.unmanaged_bytes;
     status.unmanaged_count = seen.unmanaged_count;
     status.unmanaged = seen.unmanaged.clone();
+    if seen.growth_error.is_empty() {
+        status.conditions.retain(|condition| condition.type_ != CONDITION_GROWTH_BLOCKED);
+    } else {
+        condition::set(&mut status.conditions, CONDITION_GROWTH_BLOCKED, true, "CannotGrow", &seen.growth_error, now);
+    }
 }
 
 #[cfg(test)]
@@ -506,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_summed_per_disk_and_free_space_moves_in_steps() {
+    fn replicas_are_summed_per_disk_and_space_is_exact() {
         let observed = observed()
             .with(node("n1").disk("d", 100 * GIB))
             .with(agent("n1").known_disk("d", 100 * GIB))
@@ -515,10 +521,15 @@ mod tests {
         let patch = status_patch(&plan(&observed, "n1", at(0))).clone();
         assert_eq!(patch["diskStatus"]["d"]["storageScheduled"], json!(3 * GIB));
         let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
-        observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap().available_bytes = 50 * GIB + 5;
-        let observed = observed.apply(&plan(&observed, "n1", at(0)));
-        let mut observed = observed;
-        observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap().available_bytes = 50 * GIB + 9;
-        assert_eq!(plan(&observed, "n1", at(1)), []);
+        for growth_error in ["the device is too large", ""] {
+            let seen = observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
+            (seen.available_bytes, seen.growth_error) = (50 * GIB + 5, growth_error.to_owned());
+            observed = observed.apply(&plan(&observed, "n1", at(0)));
+            let status = &observed.nodes.get("n1").unwrap().status.as_ref().unwrap().disk_status["d"];
+            let blocked = condition::get(&status.conditions, CONDITION_GROWTH_BLOCKED);
+            assert_eq!(status.storage_available, 50 * GIB + 5);
+            assert_eq!(blocked.map_or("", |condition| &condition.message), growth_error);
+            assert_eq!(plan(&observed, "n1", at(1)), []);
+        }
     }
 }

@@ -17,7 +17,7 @@ use addax_api::ResourceExt;
 use addax_api::access::Terms;
 use addax_api::engine::Mode;
 use addax_api::integrity::Damage;
-use addax_api::node::{DiskSpec, DiskType, RemoteNamespace, UnmanagedLvol};
+use addax_api::node::{DiskSpec, DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
 use addax_api::{
@@ -227,6 +227,12 @@ pub struct AgentDisk {
     pub size_bytes: i64,
     /// Free.
     pub available_bytes: i64,
+    /// Allocated to lvols.
+    pub used_bytes: i64,
+    /// The file system under a disk file.
+    pub file_system: Option<FileSystemSpace>,
+    /// Why the lvstore does not use all of its device; empty when it does.
+    pub growth_error: String,
     /// What lvols that are no replicas may take.
     pub unmanaged_bytes: i64,
     /// How many such lvols there are.
@@ -254,6 +260,8 @@ pub struct AgentReplica {
     pub address: Option<Address>,
     /// Bytes of the largest volume that it has room for.
     pub size_bytes: i64,
+    /// Bytes that its head occupies on its disk, excluding snapshots.
+    pub allocated_bytes: i64,
     /// Whether it was never promoted, so that it holds no data of any volume.
     pub fresh: bool,
     /// UUID of the snapshot that its data began as; empty when it began empty.

@@ -100,6 +100,7 @@ impl Pass<'_> {
             status.address = seen.address.clone();
             status.fresh = Some(seen.fresh);
             status.size = seen.size_bytes;
+            status.allocated_bytes = seen.allocated_bytes;
             status.source.clone_from(&seen.source);
         }
         let message = match (seen, failure) {

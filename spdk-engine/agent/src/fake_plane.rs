@@ -603,7 +603,9 @@ impl FakeState {
                 let bdev =
                     json!({"name": name, "product_name": "file", "block_size": 4096, "num_blocks": length / 4096});
                 self.bdevs.insert(name.clone(), bdev);
-                self.bases.insert(name.clone(), path.to_owned());
+                // Disks are kept by path; a handle in /proc names the path that its file had last.
+                let target = std::fs::read_link(path).map_or(path.to_owned(), |target| target.display().to_string());
+                self.bases.insert(name.clone(), target.trim_end_matches(" (deleted)").to_owned());
                 Ok(json!(name))
             }
             "bdev_uring_delete" | "bdev_aio_delete" => match self.bdevs.remove(&name) {
@@ -613,7 +615,7 @@ impl FakeState {
                 }
                 None => Err((-19, "No such device".to_owned())),
             },
-            "bdev_wait_for_examine" => yes,
+            "bdev_wait_for_examine" | "bdev_uring_rescan" | "bdev_aio_rescan" => yes,
             _ if method.starts_with("bdev_lvol_") || method.starts_with("addax_lvol_") => {
                 self.call_lvol(method, params)
             }
@@ -686,6 +688,14 @@ impl FakeState {
                 store.write_names(Path::new(path));
                 disks.insert(path.clone(), store);
                 Ok(json!(uuid))
+            }
+            "bdev_lvol_grow_lvstore" => {
+                let named = |path: &&String| disks.get(*path).is_some_and(|store| params["uuid"] == json!(store.uuid));
+                let path = self.bases.values().find(named).ok_or_else(absent)?;
+                if let Ok(meta) = std::fs::metadata(path) {
+                    disks.get_mut(path).unwrap().clusters = meta.len() >> 20;
+                }
+                Ok(json!(true))
             }
             "bdev_lvol_get_lvols" => {
                 let mut all = Vec::new();

@@ -152,6 +152,23 @@ impl Geometry {
         Ok(geometry)
     }
 
+    /// The same new store, with space reserved for the used-cluster mask of a device of `max_size` bytes. SPDK derives this limit
+    /// from the positions of the masks, so it can grow such a store just as far.
+    pub fn growable_to(self, max_size: u64) -> Result<Self, GeometryError> {
+        let clusters = u32::try_from(max_size / u64::from(self.cluster_size)).unwrap_or(u32::MAX);
+        // At most 2^32 bits in pages of at least 4096 bytes.
+        let needed = bytes_for(clusters).div_ceil(u64::from(self.md_page_size)) as u32;
+        let added = needed.saturating_sub(self.cluster_mask_room);
+        let geometry = Self {
+            cluster_mask_room: self.cluster_mask_room + added,
+            used_blobid_mask: Region { start: self.used_blobid_mask.start + added, ..self.used_blobid_mask },
+            md_start: self.md_start + added,
+            ..self
+        };
+        geometry.check_metadata_fits()?;
+        Ok(geometry)
+    }
+
     /// The geometry of a store found on a device of `device_size` bytes.
     pub fn of(sb: &SuperBlock, device_size: u64) -> Result<Self, GeometryError> {
         if sb.size > device_size {
@@ -279,6 +296,12 @@ impl Geometry {
         bytes * 8 * u64::from(self.cluster_size)
     }
 
+    /// The largest size in bytes that [`Self::grown`] accepts, in whole clusters.
+    pub fn size_limit(&self) -> u64 {
+        let bytes = u64::from(self.cluster_mask_room) * u64::from(self.md_page_size) - crate::mask::HEADER as u64;
+        (bytes * 8).min(u64::from(u32::MAX)) * u64::from(self.cluster_size)
+    }
+
     fn check_metadata_fits(&self) -> Result<(), GeometryError> {
         let pages = u64::from(self.md_start) + u64::from(self.md_len);
         let metadata = pages.div_ceil(u64::from(self.pages_per_cluster()));
@@ -369,6 +392,13 @@ mod tests {
         let grown = g.grown(34_317_795_328).unwrap();
         assert_eq!(grown.used_cluster_mask.len, 1);
         assert!(g.grown(34_317_795_328 + (1 << 20)).is_err());
+        assert_eq!(g.size_limit(), 34_317_795_328);
+
+        let growable = g.growable_to(100 << 30).unwrap();
+        assert_eq!(Geometry::of(&growable.super_block(BsType::LVOLSTORE), plan.device_size), Ok(growable));
+        assert!(growable.size_limit() >= 100 << 30 && growable.grown(growable.size_limit()).is_ok());
+        assert!(growable.grown(growable.size_limit() + (1 << 20)).is_err());
+        assert_eq!(g.growable_to(0), Ok(g));
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub struct FormatOptions {
     pub md_pages_per_cluster_ratio: u32,
     /// Least size of a metadata page in bytes, 0 for what the device asks; a power of two from 4096 to 65536.
     pub md_page_size: u32,
+    /// Bytes to which the store must be able to grow; 0 for the layout that SPDK writes.
+    pub max_size: u64,
 }
 
 impl FormatOptions {
@@ -38,6 +40,7 @@ impl FormatOptions {
             clear_method: ClearMethod::Unmap,
             md_pages_per_cluster_ratio: 100,
             md_page_size: 0,
+            max_size: 0,
         }
     }
 }

@@ -315,6 +315,12 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
             output::bytes(status.cluster_size)
         );
     }
+    if !status.disk_uuid.is_empty() {
+        println!("used: {}", output::bytes(status.storage_used));
+    }
+    if let Some(space) = status.file_system {
+        println!("file system: {} free of {}", output::bytes(space.available), output::bytes(space.size));
+    }
     if !status.device.is_empty() {
         println!("device: {}", status.device);
     }

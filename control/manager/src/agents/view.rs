@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use addax_api::access::{Qos, Terms};
 use addax_api::integrity::{Damage, DamageOutcome};
-use addax_api::node::{DiskType, RemoteNamespace, UnmanagedLvol};
+use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
 use addax_api::replica::SnapshotProgress;
 use addax_api::{Address, InstanceState};
 use addax_plan::observed::{
@@ -53,6 +53,7 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         volume: replica.volume,
         disk: replica.disk,
         size_bytes: bytes(replica.size_bytes),
+        allocated_bytes: bytes(replica.allocated_bytes),
         fresh: replica.fresh,
         source: replica.source_snapshot,
         copied: replica.snapshots.iter().flat_map(copied).collect(),
@@ -170,6 +171,11 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
         no_overcommit: disk.no_overcommit,
         size_bytes: bytes(disk.size_bytes),
         available_bytes: bytes(disk.available_bytes),
+        used_bytes: bytes(disk.used_bytes),
+        file_system: disk
+            .file_system
+            .map(|space| FileSystemSpace { size: bytes(space.size_bytes), available: bytes(space.available_bytes) }),
+        growth_error: disk.growth_error,
         unmanaged_bytes: bytes(disk.unmanaged_bytes),
         unmanaged_count: disk.unmanaged_count,
         unmanaged: disk.unmanaged.into_iter().map(lvol).collect(),

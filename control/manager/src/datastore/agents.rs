@@ -373,6 +373,7 @@ mod tests {
             volume: String::new(),
             disk: String::new(),
             size_bytes: 1 << 20,
+            allocated_bytes: 0,
             state,
             message: String::new(),
             address: None,

@@ -89,7 +89,7 @@ pub const METRICS: &[MetricInfo] = &[
     metric("node_ready", "gauge", "node", "1 while its manager and its agent answer"),
     metric("disk_ready", "gauge", "node, disk", "1 while the disk can be used"),
     metric("disk_capacity_bytes", "gauge", "node, disk", "size of the disk"),
-    metric("disk_available_bytes", "gauge", "node, disk", "what is free, in steps of a hundredth of the disk"),
+    metric("disk_available_bytes", "gauge", "node, disk", "free space of the disk"),
     metric("disk_scheduled_bytes", "gauge", "node, disk", "what is promised to copies"),
     metric("objects", "gauge", "kind", "objects that the manager sees, whoever owns them"),
     metric("queue_ready", "gauge", "kind", "objects that wait for a pass"),

@@ -8,19 +8,21 @@
 //! device is empty, holds just what the permission to erase names, or is the one on which a formatting was begun and holds
 //! the nameless lvstore that an interrupted one leaves. A local device is looked at once more right before it is written to.
 //! The lvstore of a local device that was not made here is opened only when the wish names it: by then somebody has seen
-//! that no other node has it.
+//! that no other node has it. A device that its path no longer leads to is opened again through the agent's handle, which may be
+//! the last one.
 //!
 //! *When things fail.* [`Refusal`]; the device is closed again, and everything can be tried again.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::node::{DISK_DUPLICATE, DISK_FOUND};
+use addax_api::node::{DISK_DUPLICATE, DISK_FAILED, DISK_FOUND};
 use uuid::Uuid;
 
 use super::probe::{self, Content, ProbeError, Store};
-use super::{Away, CLUSTER_BYTES};
+use super::{Away, CLUSTER_BYTES, health};
 use crate::error::{AgentError, blocking};
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Lvstore, NewLvstore, RpcError};
@@ -33,6 +35,9 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 const MD_PAGES_PER_100_CLUSTERS: u32 = 10;
 /// Pages that a small disk gets if they are not more than its clusters: each snapshot of each replica is an lvol too.
 const MD_PAGES_MIN: u64 = 2048;
+/// Clusters per metadata page up to which a new lvstore can grow. Growth adds no metadata pages, and one page describes 512 clusters
+/// of one lvol at best.
+const GROWTH_CLUSTERS_PER_MD_PAGE: u64 = 100;
 
 /// Why a disk is not used.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +73,7 @@ impl From<ProbeError> for Refusal {
             ProbeError::Missing(_) => "DeviceMissing",
             ProbeError::WrongKind { .. } => "WrongKind",
             ProbeError::InUse(_) => "DeviceInUse",
-            ProbeError::Io { .. } => "DeviceFailed",
+            ProbeError::Io { .. } => DISK_FAILED,
         };
         Away::lasting(reason, error).into()
     }
@@ -184,6 +189,8 @@ pub(super) struct Attach<'a> {
     pub(super) plane: &'a Plane,
     pub(super) record: &'a DiskRecord,
     pub(super) node: &'a str,
+    /// Where a local device is opened, if not at its path.
+    pub(super) via: Option<PathBuf>,
 }
 
 /// How long the holder of a device is waited for: an agent that ends as this one starts.
@@ -191,12 +198,12 @@ const HOLD_TRIES: u32 = 20;
 const HOLD_PAUSE: Duration = Duration::from_millis(50);
 
 /// Keeps a local device for oneself.
-async fn hold(path: &Path) -> Result<File, Refusal> {
+async fn hold(path: &Path) -> Result<Arc<File>, Refusal> {
     let mut tries = 0;
     loop {
         let wanted = path.to_owned();
         match blocking(move || probe::hold(&wanted)).await? {
-            Ok(file) => return Ok(file),
+            Ok(file) => return Ok(Arc::new(file)),
             Err(ProbeError::InUse(_)) if tries < HOLD_TRIES => tries += 1,
             Err(error) => return Err(error.into()),
         }
@@ -206,17 +213,22 @@ async fn hold(path: &Path) -> Result<File, Refusal> {
 
 impl Attach<'_> {
     /// The identity of the device that is there, as far as it could be read, and what to do.
-    pub(super) async fn look(&self, held: &mut Option<File>) -> (String, Result<Step, Refusal>) {
+    pub(super) async fn look(&self, held: &mut Option<Arc<File>>) -> (String, Result<Step, Refusal>) {
         if let Some(open) = self.open_already().await {
             let recorded = self.record.identity.as_ref().map(|identity| identity.device.clone());
             let device = match recorded {
                 Some(device) => device,
                 None => self.device().await.unwrap_or_default(),
             };
-            if let Err(refusal) = self.hold(held).await {
-                tracing::warn!(disk = %self.record.wish.name, reason = refusal.away.reason, "in use without being held");
+            if let (None, Ok(store)) = (&held, &open) {
+                *held = self.hold_open(store.uuid).await;
             }
             return (device, open.map(Step::Use));
+        }
+        if let (Some(file), Some(identity)) = (&held, &self.record.identity)
+            && let Some(step) = self.reopen_detached(file, identity.lvstore).await
+        {
+            return (identity.device.clone(), step);
         }
         let device = match self.device().await {
             Ok(device) => device,
@@ -250,8 +262,36 @@ impl Attach<'_> {
         }
     }
 
+    /// A handle to the local device on which the data plane has the lvstore open.
+    pub(super) async fn hold_open(&self, lvstore: Uuid) -> Option<Arc<File>> {
+        let ((path, _), pid) = (self.local()?, self.plane.process.pid);
+        let found = blocking(move || health::find_open(pid, &path, lvstore)).await.ok()??;
+        match hold(&found).await {
+            Ok(file) => Some(file),
+            Err(refusal) => {
+                tracing::warn!(disk = %self.record.wish.name, reason = refusal.away.reason, "cannot lock the open disk");
+                blocking(move || File::open(found)).await.ok()?.ok().map(Arc::new)
+            }
+        }
+    }
+
+    /// Opens the lvstore through `held` if the disk's path does not lead to it any more. `None` means that `held` can be closed.
+    async fn reopen_detached(&self, held: &Arc<File>, lvstore: Uuid) -> Option<Result<Step, Refusal>> {
+        let ((path, _), file, via) = (self.local()?, held.clone(), health::handle_path(held));
+        let is_needed = move || {
+            health::detachment(&file, &path).is_some()
+                && health::holds(&health::handle_path(&file), lvstore).unwrap_or_else(|_| health::is_last_link(&file))
+                && health::refuse_condemned(&health::handle_path(&file), lvstore).is_ok()
+        };
+        match blocking(is_needed).await {
+            Ok(true) => Some(Attach { via: Some(via), ..*self }.known(lvstore).await),
+            Ok(false) => None,
+            Err(error) => Some(Err(error.into())),
+        }
+    }
+
     /// Keeps the device that is there now, which may be another one than before.
-    async fn hold(&self, held: &mut Option<File>) -> Result<(), Refusal> {
+    async fn hold(&self, held: &mut Option<Arc<File>>) -> Result<(), Refusal> {
         *held = None;
         if let Some((path, _)) = self.local() {
             *held = Some(hold(&path).await?);
@@ -314,7 +354,8 @@ impl Attach<'_> {
             Err(Away::lasting("DiskChanged", format!("it holds {found} instead of the lvstore {expected}")).into())
         };
         let mut name = String::new();
-        if self.local().is_some() {
+        if let Some((path, _)) = self.local() {
+            blocking(move || health::refuse_condemned(&path, expected)).await??;
             match self.content().await? {
                 Content::Blobstore { store: Store::Named(names), .. } if names.uuid == expected => name = names.name,
                 Content::Blobstore { store: Store::Named(names), .. } => {
@@ -386,8 +427,8 @@ impl Attach<'_> {
     /// Path of the device, and whether it is a block device; none of a remote one.
     pub(super) fn local(&self) -> Option<(PathBuf, bool)> {
         match &self.record.wish.place {
-            Place::File { path, .. } => Some((path.clone(), false)),
-            Place::Block { path } => Some((path.clone(), true)),
+            Place::File { path, .. } => Some((self.via.as_ref().unwrap_or(path).clone(), false)),
+            Place::Block { path } => Some((self.via.as_ref().unwrap_or(path).clone(), true)),
             Place::Nvme { .. } => None,
         }
     }
@@ -407,8 +448,12 @@ impl Attach<'_> {
         let name = base_bdev(self.record);
         let place = PathBuf::from(path);
         let block_size = blocking(move || probe::block_size(&place)).await??;
+        if !self.plane.is_own() {
+            let place = PathBuf::from(path);
+            blocking(move || probe::pad_file(&place, block_size)).await??;
+        }
         let opened = self.plane.client.create_base_bdev(self.plane.has_uring(), &name, path, block_size).await;
-        opened.map_err(|error| Away::passing("DeviceFailed", format!("it cannot be opened: {error}")).into())
+        opened.map_err(|error| Away::passing(DISK_FAILED, format!("it cannot be opened: {error}")).into())
     }
 
     async fn open_store(&self) -> Result<Option<Lvstore>, Refusal> {
@@ -470,7 +515,7 @@ impl Attach<'_> {
         match judge(self.record, &device, Seen::Local(self.content().await?)) {
             verdict if begun(self.record, &device).is_some() && verdict == (Verdict::Form { wipe }) => Ok(()),
             Verdict::Refuse(refusal) => Err(refusal),
-            _ => Err(Away::passing("DeviceFailed", "it has just changed").into()),
+            _ => Err(Away::passing(DISK_FAILED, "it has just changed").into()),
         }
     }
 
@@ -493,16 +538,42 @@ impl Attach<'_> {
             let text = format!("its blocks have {block_size} bytes; replicas need {BLOCK_SIZE}: it is not formatted");
             return Err(Away::lasting("BlockSize", text).into());
         }
+        let clusters = self.size().await? / CLUSTER_BYTES;
+        let md_pages_per_100_clusters = md_pages_per_100_clusters(clusters);
+        let md_pages = clusters * u64::from(md_pages_per_100_clusters) / 100;
         let new = NewLvstore {
             base_bdev: &base,
             name,
             cluster_bytes: CLUSTER_BYTES,
-            md_pages_per_100_clusters: md_pages_per_100_clusters(self.size().await? / CLUSTER_BYTES),
+            md_pages_per_100_clusters,
+            max_bytes: self.plane.is_own().then_some(md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES),
         };
         let made = client.bdev_lvol_create_lvstore(&new).await;
         made.map_err(|error| Away::passing("FormatFailed", format!("it cannot be formatted: {error}")))?;
         let store = client.lvstore_on(&base).await?;
         store.ok_or_else(|| Away::passing("FormatFailed", "the new lvstore is not there").into())
+    }
+
+    /// Grows the lvstore to the present size of its device. Returns false if the lvstore's metadata cannot describe that size;
+    /// `addax-engine` has then grown it as far as possible, and upstream SPDK not at all.
+    pub(super) async fn grow(&self, lvstore: &Uuid) -> Result<bool, RpcError> {
+        let client = &self.plane.client;
+        if self.local().is_some() {
+            client.rescan_base_bdev(self.plane.has_uring(), &base_bdev(self.record)).await?;
+        }
+        match client.bdev_lvol_grow_lvstore(lvstore).await {
+            Err(error) if error.is_out_of_space() && self.plane.has("addax_lvol_grow_lvstore_to_limit") => {
+                client.addax_lvol_grow_lvstore_to_limit(lvstore).await.map(|()| false)
+            }
+            Err(error) if error.is_out_of_space() => Ok(false),
+            grown => grown.map(|()| true),
+        }
+    }
+
+    /// Reads the first page of a remote namespace; `None` if the data plane has no method for that.
+    pub(super) async fn read_first_page(&self) -> Option<Result<Vec<u8>, RpcError>> {
+        let bdev = self.plane.has("addax_mirror_read_meta").then(|| base_bdev(self.record))?;
+        Some(self.plane.client.addax_mirror_read_meta(&bdev, 0, 1).await)
     }
 
     /// Closes the device, and with it the lvstore.
@@ -520,7 +591,8 @@ impl Attach<'_> {
         Ok(found.map_or(BLOCK_SIZE, |bdev| bdev.block_size))
     }
 
-    async fn size(&self) -> Result<u64, RpcError> {
+    /// Bytes of the open device.
+    pub(super) async fn size(&self) -> Result<u64, RpcError> {
         let found = self.plane.client.find_bdev(&base_bdev(self.record)).await?;
         Ok(found.map_or(0, |bdev| bdev.size()))
     }

@@ -19,11 +19,14 @@
 //!   up changes nothing.
 //!
 //! *When things fail.* The state says why in one word for programs and one sentence for people. Nothing is given up: a
-//! device that comes back is used again.
+//! device that comes back is used again. A disk that is open but at risk (see `health`) is reported as unusable, so that managers
+//! move its data, while it stays [`DiskState::Ready`] for its replicas, which are the sources of those rebuilds.
 
 mod attach;
+mod health;
 mod owner;
 mod probe;
+mod space;
 mod tell;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +47,7 @@ use crate::state::slots::SlotsError;
 use crate::state::{DiskRecord, DiskStore, DiskWish, Place};
 use crate::supervise::{Plane, PlaneStatus};
 use owner::{Command, Owner};
+pub use space::{FileSystem, Unmanaged, Usage};
 
 /// Calls that may wait for one disk.
 const QUEUE_MAX: usize = 16;
@@ -172,34 +176,6 @@ impl Records {
     }
 }
 
-/// Where a disk's clusters are, as last looked at.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// Bytes that lvols can take.
-    pub size: u64,
-    /// Bytes that they can still take.
-    pub available: u64,
-    /// Bytes that each lvol has, by name.
-    pub allocated: BTreeMap<String, u64>,
-    /// Lvols that are no replicas of this node: name, UUID, size, bytes that they have, whether they are snapshots.
-    pub unmanaged: Vec<Unmanaged>,
-}
-
-/// An lvol that is no replica of this node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unmanaged {
-    /// Its name.
-    pub name: String,
-    /// Its UUID.
-    pub uuid: Uuid,
-    /// Its size in bytes.
-    pub size: u64,
-    /// Bytes that it has.
-    pub allocated: u64,
-    /// Whether it is a snapshot, which takes no more than it has.
-    pub is_snapshot: bool,
-}
-
 #[derive(Debug)]
 struct Entry {
     /// `None`: replicas name it, but it is not declared.
@@ -207,7 +183,7 @@ struct Entry {
     place: Option<Place>,
     state: watch::Sender<DiskState>,
     look: Arc<Notify>,
-    usage: Arc<Usage>,
+    usage: watch::Sender<Arc<Usage>>,
     replicas: BTreeSet<String>,
     removing: bool,
 }
@@ -219,7 +195,7 @@ impl Default for Entry {
             place: None,
             state: watch::Sender::new(undeclared()),
             look: Arc::default(),
-            usage: Arc::default(),
+            usage: watch::Sender::default(),
             replicas: BTreeSet::new(),
             removing: false,
         }
@@ -260,8 +236,8 @@ impl Table {
     }
 
     fn set_usage(&self, disk: &str, usage: Arc<Usage>) {
-        if let Some(entry) = self.lock().get_mut(disk) {
-            entry.usage = usage;
+        if let Some(entry) = self.lock().get(disk) {
+            entry.usage.send_replace(usage);
         }
     }
 
@@ -282,7 +258,7 @@ impl Table {
         if gone {
             entry.commands = None;
             entry.place = None;
-            entry.usage = Arc::default();
+            entry.usage.send_replace(Arc::default());
             entry.state.send_replace(undeclared());
         }
     }
@@ -326,10 +302,9 @@ impl Disks {
         self.table.lock().entry(disk.to_owned()).or_default().state.subscribe()
     }
 
-    /// Bytes that an lvol of a disk has, as last looked at.
-    pub fn allocated(&self, disk: &str, lvol: &str) -> u64 {
-        let table = self.table.lock();
-        table.get(disk).and_then(|entry| entry.usage.allocated.get(lvol).copied()).unwrap_or(0)
+    /// The space of a disk, now and whenever it has changed.
+    pub fn usage(&self, disk: &str) -> watch::Receiver<Arc<Usage>> {
+        self.table.lock().entry(disk.to_owned()).or_default().usage.subscribe()
     }
 
     /// Counts a replica as one of the disk's: from now on the disk cannot be removed, and the lvol is not unmanaged.

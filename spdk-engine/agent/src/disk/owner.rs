@@ -1,6 +1,7 @@
 //! The owner task of one disk: opens its lvstore, keeps it open, tells what is in it.
 //!
-//! *States.* `Away` (with the reason; looked at again every [`RETRY`] while the data plane is up), `Ready`.
+//! *States.* `Away` (with the reason; looked at again every [`RETRY`] while the data plane is up), `Ready` (its health, size and
+//! free space are checked every [`CHECK`]).
 //!
 //! *Invariants.* The identity is durable before the disk is `Ready` for the first time; the name of an lvstore that is
 //! to be made, and its device, are durable before it is made. A disk is forgotten, and others may have its device, only
@@ -9,31 +10,41 @@
 //!
 //! *When things fail.* A lvstore that vanishes (its device was pulled), is another one, or is on a remote namespace whose
 //! target is lost makes the disk `Away`, and it is used again when the device is back. One that went and came back between
-//! two looks is seen by the exports that lost their namespaces: it counts as opened anew.
+//! two looks is seen by the exports that lost their namespaces: it counts as opened anew. A device that is at risk stays open
+//! and is reported with its fault; one that is lost is closed (see [`Health`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::node::{DISK_OVERWRITTEN, DISK_REPLACED, DISK_UNLINKED};
 use addax_api::nqn::replica_nqn;
 use addax_proto::engine_v1 as pb;
+use blobstore_format::SuperBlock;
 use pb::event::Object;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
 use super::attach::{Attach, Refusal, Step};
+use super::health::{self, Health, Monitor, Report};
+use super::space::FileSystem;
 use super::{Away, DiskContext, DiskState, ReadyDisk, Records, Table, Unmanaged, Usage, is_same_place, probe, tell};
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::rpc::{Lvol, Lvstore, RpcError};
-use crate::state::{DiskIdentity, DiskRecord, DiskWish, Forming, Place, lvol_prefixes, meta_lvol_name};
+use crate::state::{BLOCK_SIZE, DiskIdentity, DiskRecord, DiskWish, Forming, Place, lvol_prefixes, meta_lvol_name};
 use crate::supervise::Plane;
 
 /// How often a disk that is away is looked for.
 const RETRY: Duration = Duration::from_secs(5);
-/// How often a disk that is there is looked at.
+/// How often the health of an open disk is checked.
+const CHECK: Duration = Duration::from_secs(5);
+/// Minimum time between two reports of space that hosts have written or freed. It bounds the API writes under load.
+const REPORT: Duration = Duration::from_secs(10);
+/// How often all exports and lvols of an open disk are listed, even if nothing seems to have changed.
 const LOOK: Duration = Duration::from_secs(30);
 /// How often a remote namespace is looked at whose contents were refused: to look is to open it.
 const LOOK_INSIDE: Duration = Duration::from_secs(300);
@@ -91,8 +102,22 @@ pub(super) struct Owner {
     usage: Arc<Usage>,
     /// An lvstore that is there and is to be confirmed.
     found: Option<Uuid>,
-    /// Keeps others on this machine from the device.
-    held: Option<File>,
+    /// Keeps others on this machine from the device, and keeps an unlinked file alive while the data plane restarts.
+    held: Option<Arc<File>>,
+    /// Checks `held` while the lvstore is open.
+    monitor: Option<Monitor>,
+    /// Why the open disk is at risk.
+    fault: Option<Away>,
+    /// The file system under a disk file, as of the last check.
+    file_system: Option<FileSystem>,
+    /// Bytes of the device when the lvstore last grew, or reached its limit.
+    grown_for: u64,
+    /// Why the lvstore does not use all of its device; empty if it does.
+    growth_error: String,
+    /// When the disk was last checked, last checked thoroughly, and last measured.
+    checked: Instant,
+    looked: Instant,
+    measured: Instant,
     /// Looks in a row that found the target lost.
     lost: u32,
     /// Until then changes are left to add up.
@@ -102,7 +127,7 @@ pub(super) struct Owner {
 /// What became of an lvstore that was open.
 enum Still {
     /// Nothing.
-    Open,
+    Open(Lvstore),
     /// It was closed meanwhile, and is open again.
     Reopened,
     /// Its target does not answer.
@@ -132,6 +157,14 @@ impl Owner {
             usage: Arc::default(),
             found: None,
             held: None,
+            monitor: None,
+            fault: None,
+            file_system: None,
+            grown_for: 0,
+            growth_error: String::new(),
+            checked: Instant::now(),
+            looked: Instant::now(),
+            measured: Instant::now(),
             lost: 0,
             next_measure: Instant::now(),
         }
@@ -147,8 +180,7 @@ impl Owner {
         loop {
             let pause = match &self.state {
                 _ if std::mem::take(&mut first) => Duration::ZERO,
-                DiskState::Ready(_) if self.lost > 0 => RETRY,
-                DiskState::Ready(_) => LOOK,
+                DiskState::Ready(_) => CHECK,
                 DiskState::Away(away) if self.attach_is_to_look() && away.is_about_content() => LOOK_INSIDE,
                 DiskState::Away(_) => RETRY,
             };
@@ -177,7 +209,7 @@ impl Owner {
                     Err(_) => return,
                 },
                 () = noticed(&self.look, self.next_measure) => self.measure().await,
-                () = tokio::time::sleep(pause) => self.settle().await,
+                () = sleep_until(self.checked + pause) => self.step(self.looked.elapsed() >= LOOK).await,
             }
         }
     }
@@ -215,7 +247,7 @@ impl Owner {
         let result = self.forget().await;
         self.table.end_removal(self.name(), result.is_ok());
         if result.is_ok() {
-            self.held = None;
+            (self.held, self.monitor) = (None, None);
             self.context.hub.remove(Key::Disk(self.name().to_owned()));
             tracing::info!(disk = %self.name(), "forgotten");
         }
@@ -238,7 +270,7 @@ impl Owner {
     // --- the lvstore ---
 
     fn attach<'a>(&'a self, plane: &'a Plane) -> Attach<'a> {
-        Attach { plane, record: &self.record, node: &self.context.node }
+        Attach { plane, record: &self.record, node: &self.context.node, via: None }
     }
 
     /// Whether the device can only be looked at by opening it.
@@ -248,6 +280,19 @@ impl Owner {
 
     /// Brings the disk to where it should be, as far as that can be done now.
     async fn settle(&mut self) {
+        self.step(true).await;
+    }
+
+    /// The same; unless `thorough`, it leaves out the calls whose cost grows with the number of replicas.
+    async fn step(&mut self, thorough: bool) {
+        self.advance(thorough).await;
+        self.checked = Instant::now();
+        if thorough {
+            self.looked = self.checked;
+        }
+    }
+
+    async fn advance(&mut self, thorough: bool) {
         let plane = match self.plane() {
             Ok(plane) => plane,
             Err(away) => return self.away(away),
@@ -259,10 +304,10 @@ impl Owner {
         let is_same =
             |ready: &Arc<ReadyDisk>| ready.plane.instance == plane.instance && !ready.plane.client.is_closed();
         if let Some(ready) = ready.filter(is_same) {
-            let still = self.look_again(&ready).await;
+            let still = self.look_again(&ready, thorough).await;
             self.lost = if matches!(still, Ok(Still::Lost(_))) { self.lost + 1 } else { 0 };
             match still {
-                Ok(Still::Open) => return self.measure().await,
+                Ok(Still::Open(store)) => return self.check(&ready, &store, thorough).await,
                 Ok(Still::Reopened) => tracing::warn!(disk = %self.name(), "its device was gone for a moment"),
                 Ok(Still::Lost(_)) if self.lost < LOST_LOOKS => return,
                 Ok(Still::Lost(refusal)) => return self.away(refusal.away),
@@ -270,7 +315,7 @@ impl Owner {
                 Err(error) => return tracing::warn!(disk = %self.name(), %error, "cannot look at the disk"),
             }
         }
-        self.lost = 0;
+        (self.lost, self.monitor) = (0, None);
         match self.open(&plane).await {
             Ok((store, block_bytes)) => self.ready(plane, store, block_bytes).await,
             Err(refusal) => {
@@ -282,10 +327,10 @@ impl Owner {
     }
 
     /// Looks whether the lvstore is open as it was.
-    async fn look_again(&self, ready: &ReadyDisk) -> Result<Still, RpcError> {
+    async fn look_again(&self, ready: &ReadyDisk, thorough: bool) -> Result<Still, RpcError> {
         let attach = self.attach(&ready.plane);
-        match attach.store().await? {
-            Some(store) if store.uuid == ready.store => {}
+        let store = match attach.store().await? {
+            Some(store) if store.uuid == ready.store => store,
             Some(store) => {
                 let text = format!("it holds the lvstore '{}' ({}) instead of {}", store.name, store.uuid, ready.store);
                 return Ok(Still::Gone(Away::lasting("DiskChanged", text)));
@@ -293,15 +338,18 @@ impl Owner {
             None => {
                 return Ok(Still::Gone(Away::lasting("DeviceMissing", "the data plane has lost the device")));
             }
-        }
+        };
         if let Err(refusal) = attach.require_connection().await {
             return Ok(Still::Lost(refusal));
+        }
+        if !thorough {
+            return Ok(Still::Open(store));
         }
         // A namespace goes with its lvol, and does not come back with it.
         let nqns: Vec<String> = self.table.replicas(self.name()).iter().map(|replica| replica_nqn(replica)).collect();
         let subsystems = ready.plane.client.nvmf_get_subsystems().await?;
         let is_bare = subsystems.iter().any(|found| found.namespaces.is_empty() && nqns.contains(&found.nqn));
-        Ok(if is_bare { Still::Reopened } else { Still::Open })
+        Ok(if is_bare { Still::Reopened } else { Still::Open(store) })
     }
 
     /// The lvstore, and bytes of a block of it.
@@ -339,7 +387,6 @@ impl Owner {
     }
 
     async fn ready(&mut self, plane: Arc<Plane>, store: Lvstore, block_bytes: u32) {
-        tracing::info!(disk = %self.name(), lvstore = %store.name, uuid = %store.uuid, "the disk is ready");
         self.fingerprint.clear();
         self.found = None;
         let (uuid, name) = (store.uuid, store.name.clone());
@@ -347,9 +394,122 @@ impl Owner {
         let (volatile, remote) = self.cache().await;
         let ready =
             ReadyDisk { plane, store: uuid, store_name: name, cluster_bytes, block_bytes, opening, volatile, remote };
+        (self.fault, self.grown_for) = (None, 0);
+        if !self.check_device(&ready).await {
+            return;
+        }
+        tracing::info!(disk = %self.name(), lvstore = %store.name, uuid = %store.uuid, "the disk is ready");
         self.state = DiskState::Ready(Arc::new(ready));
         self.table.set_state(self.name(), self.state.clone());
         self.measure().await;
+    }
+
+    // --- health and growth ---
+
+    /// The periodic check of an open disk.
+    async fn check(&mut self, ready: &ReadyDisk, store: &Lvstore, thorough: bool) {
+        let grown_for = self.grown_for;
+        if !self.check_device(ready).await {
+            return;
+        }
+        let has_changed = used_bytes(store) != self.usage.used || self.settled_file_system() != self.usage.file_system;
+        if thorough || self.grown_for != grown_for || (has_changed && self.measured.elapsed() >= REPORT) {
+            self.measure().await;
+        }
+        self.tell();
+    }
+
+    /// Acts on the health and the size of the device. Returns false if the device was lost.
+    async fn check_device(&mut self, ready: &ReadyDisk) -> bool {
+        let report = match self.attach(&ready.plane).local() {
+            Some((path, _)) => self.check_local(ready, &path).await,
+            None => self.check_remote(ready).await,
+        };
+        let Some(Report { health, size, file_system }) = report else { return true };
+        let fault = match health {
+            Health::Sound => None,
+            Health::AtRisk(away) => Some(away),
+            Health::Lost(away) => {
+                self.close_lost(&ready.plane, away).await;
+                return false;
+            }
+        };
+        match &fault {
+            _ if fault == self.fault => {}
+            Some(Away { reason, message, .. }) => tracing::error!(disk = %self.name(), reason, message, "at risk"),
+            None => tracing::info!(disk = %self.name(), "the disk is healthy again"),
+        }
+        self.fault = fault;
+        self.file_system = file_system.or(self.file_system);
+        // An imported lvstore with small blocks holds no replicas, and is left as it is.
+        let may_grow = self.fault.is_none() && ready.block_bytes == BLOCK_SIZE;
+        if let Some(size) = size.filter(|size| may_grow && *size != self.grown_for) {
+            self.grow(ready, size).await;
+        }
+        true
+    }
+
+    async fn check_local(&mut self, ready: &ReadyDisk, path: &Path) -> Option<Report> {
+        if self.held.is_none() {
+            self.held = self.attach(&ready.plane).hold_open(ready.store).await;
+        }
+        let Some(held) = self.held.clone() else {
+            let reason = if tokio::fs::metadata(path).await.is_ok() { DISK_REPLACED } else { DISK_UNLINKED };
+            return Some(Health::AtRisk(health::detached(reason, path, "stopped leading to the disk's device")).into());
+        };
+        self.monitor.get_or_insert_with(|| Monitor::new(held, path, ready.store)).poll().await
+    }
+
+    async fn check_remote(&self, ready: &ReadyDisk) -> Option<Report> {
+        let (attach, place) = (self.attach(&ready.plane), Path::new("the remote namespace"));
+        let mut health = Health::Sound;
+        // A bad result counts only if the second read confirms it.
+        for _ in 0..2 {
+            health = match attach.read_first_page().await {
+                Some(Ok(page)) if SuperBlock::parse(&page).is_err() => Health::Lost(health::overwritten(place)),
+                Some(Err(error)) => Health::AtRisk(health::failed(place, error)),
+                Some(Ok(_)) | None => Health::Sound,
+            };
+            if health == Health::Sound {
+                break;
+            }
+        }
+        // A lost connection is reported as such, and passes.
+        attach.require_connection().await.ok()?;
+        Some(Report { health, size: attach.size().await.ok(), file_system: None })
+    }
+
+    /// Closes a device from which nothing correct can be read. If that fails, the next check of the device tries again.
+    async fn close_lost(&mut self, plane: &Plane, away: Away) {
+        let overwritten = self.monitor.take().filter(|_| away.reason == DISK_OVERWRITTEN);
+        self.away(away);
+        if let Some(monitor) = &overwritten {
+            monitor.condemn().await;
+        }
+        if let Err(error) = self.attach(plane).close().await {
+            return tracing::warn!(disk = %self.name(), %error, "cannot close the lost device");
+        }
+        // Closing writes to the device, into which an image may have been copied meanwhile.
+        if let Some(monitor) = &overwritten {
+            monitor.condemn().await;
+        }
+    }
+
+    /// Grows the lvstore to a device of `size` bytes. A failure is reported, and tried again at the next check.
+    async fn grow(&mut self, ready: &ReadyDisk, size: u64) {
+        let grown = self.attach(&ready.plane).grow(&ready.store).await;
+        if grown.is_ok() {
+            self.grown_for = size;
+        }
+        self.growth_error = match grown {
+            Ok(true) => String::new(),
+            Ok(false) => format!(
+                "the device has {} MiB, which is more than the metadata of its lvstore can describe. To use all of it, evict \
+                 the disk, remove it, and create it again",
+                size >> 20
+            ),
+            Err(error) => format!("the lvstore cannot grow to the size of its device (retrying): {error}"),
+        };
     }
 
     /// Whether the disk has a volatile cache, and is at another machine.
@@ -383,12 +543,14 @@ impl Owner {
     async fn measure(&mut self) {
         let begun = Instant::now();
         self.look_inside().await;
+        self.measured = begun;
         self.next_measure = Instant::now() + begun.elapsed() * (MEASURE_SHARE - 1);
     }
 
     async fn look_inside(&mut self) {
         if let DiskState::Ready(ready) = &self.state {
             match self.count(ready).await {
+                Ok(usage) if usage == *self.usage => {}
                 Ok(usage) => {
                     self.usage = Arc::new(usage);
                     self.table.set_usage(self.name(), self.usage.clone());
@@ -419,15 +581,13 @@ impl Owner {
             uuid: lvol.uuid,
             is_snapshot: lvol.is_snapshot,
         });
-        let mut available = bytes(store.free_clusters);
-        if let Place::File { path, .. } = &self.record.wish.place {
-            let path = path.clone();
-            // A sparse file cannot take more than the file system around it.
-            let around = blocking(move || probe::free_around(&path)).await.ok().flatten();
-            available = available.min(around.unwrap_or(u64::MAX));
-        }
-        let size = bytes(store.total_data_clusters);
-        Ok(Usage { size, available, allocated, unmanaged: unmanaged.collect() })
+        let (size, used) = (bytes(store.total_data_clusters), used_bytes(&store));
+        let file_system = if used == self.usage.used { self.settled_file_system() } else { self.file_system };
+        Ok(Usage { size, used, file_system, allocated, unmanaged: unmanaged.collect() })
+    }
+
+    fn settled_file_system(&self) -> Option<FileSystem> {
+        self.file_system.map(|space| space.settled(self.usage.file_system))
     }
 
     fn tell(&self) {
@@ -446,6 +606,11 @@ impl Owner {
                 disk.block_bytes = ready.block_bytes;
                 disk.lvstore = ready.store_name.clone();
                 disk.no_overcommit = !ready.plane.tells_full();
+                disk.growth_error = self.growth_error.clone();
+                if let Some(fault) = &self.fault {
+                    disk.reason = fault.reason.to_owned();
+                    disk.message = fault.message.clone();
+                }
             }
             DiskState::Away(away) => {
                 disk.reason = away.reason.to_owned();
@@ -455,4 +620,8 @@ impl Owner {
         tell::usage(&mut disk, &self.usage);
         self.context.hub.set(Key::Disk(self.name().to_owned()), Object::Disk(disk));
     }
+}
+
+fn used_bytes(store: &Lvstore) -> u64 {
+    store.total_data_clusters.saturating_sub(store.free_clusters).saturating_mul(store.cluster_size)
 }

@@ -7,7 +7,7 @@
 //! ends, the size and the identity, so a permission to erase holds for just what was seen, and for nothing after it.
 //! Which lvstore a device holds is read here too, because a data plane that opens a store also writes to it.
 //!
-//! *When things fail.* [`ProbeError`] says what cannot be read. Nothing is written but by [`wipe`] and [`make_file`].
+//! *When things fail.* [`ProbeError`] says what cannot be read. Nothing is written but by [`wipe`], [`make_file`] and [`pad_file`].
 
 use std::fs::{self, File};
 use std::io;
@@ -25,6 +25,8 @@ use crate::state::BLOCK_SIZE;
 
 /// How much of each end is looked at, in bytes.
 pub const END_BYTES: usize = 1 << 20;
+/// Where sysfs lists block devices by number.
+pub const SYS_BLOCK: &str = "/sys/dev/block";
 /// The first bytes of SPDK's blobstore, which carries lvstores.
 const BLOBSTORE_SIGNATURE: &[u8] = b"SPDKBLOB";
 
@@ -166,7 +168,7 @@ pub fn identity(path: &Path, block: bool) -> Result<String, ProbeError> {
         true if !meta.file_type().is_block_device() => {
             Err(ProbeError::WrongKind { path: path.to_owned(), expected: "a block device" })
         }
-        true => Ok(block_identity(Path::new("/sys/dev/block"), meta.rdev())),
+        true => Ok(block_identity(Path::new(SYS_BLOCK), meta.rdev())),
         false if !meta.file_type().is_file() => {
             Err(ProbeError::WrongKind { path: path.to_owned(), expected: "a regular file" })
         }
@@ -233,21 +235,37 @@ pub fn probe(path: &Path, block: bool) -> Result<Probe, ProbeError> {
 
 /// What the blobstore of a device is; `None` for one that cannot be read.
 fn store(file: &File, ends: &Ends) -> Option<Store> {
-    let super_block = SuperBlock::parse(&ends.head).ok().filter(|found| found.bstype == BsType::LVOLSTORE)?;
-    if super_block.super_blob == BlobId::INVALID {
-        return Some(Store::Unfinished);
+    let read_page = |offset| {
+        let mut bytes = vec![0; PAGE_SIZE];
+        file.read_exact_at(&mut bytes, offset).map(|()| bytes)
+    };
+    lvstore(&SuperBlock::parse(&ends.head).ok()?, ends.size, read_page).ok()
+}
+
+/// Identifies the blobstore with this super block on a device of `size` bytes.
+///
+/// # Errors
+/// Those of `read_page`, which returns the page at a byte offset.
+pub fn lvstore(
+    super_block: &SuperBlock,
+    size: u64,
+    read_page: impl Fn(u64) -> io::Result<Vec<u8>>,
+) -> io::Result<Store> {
+    if super_block.bstype != BsType::LVOLSTORE {
+        return Ok(Store::Unknown);
     }
-    let geometry = Geometry::of(&super_block, ends.size).ok()?;
+    if super_block.super_blob == BlobId::INVALID {
+        return Ok(Store::Unfinished);
+    }
+    let Ok(geometry) = Geometry::of(super_block, size) else { return Ok(Store::Unknown) };
     let (mut pages, mut next) = (Vec::new(), super_block.super_blob.page());
     while let Some(index) = next.filter(|index| *index < geometry.md_len && pages.len() < NAME_PAGES_MAX) {
-        let mut bytes = vec![0; PAGE_SIZE];
-        file.read_exact_at(&mut bytes, geometry.page_offset(index)).ok()?;
-        let page = MdPage::parse(&bytes).ok()?;
+        let Ok(page) = MdPage::parse(&read_page(geometry.page_offset(index))?) else { return Ok(Store::Unknown) };
         next = (page.next != NO_PAGE).then_some(page.next);
         pages.push(page);
     }
-    let super_blob = Metadata::parse(super_block.super_blob, &pages, Reading::Load).ok()?;
-    StoreNames::of(&super_blob).ok().map(Store::Named)
+    let super_blob = Metadata::parse(super_block.super_blob, &pages, Reading::Load).ok();
+    Ok(super_blob.and_then(|blob| StoreNames::of(&blob).ok()).map_or(Store::Unknown, Store::Named))
 }
 
 /// Overwrites both ends with zeroes, durably.
@@ -285,10 +303,23 @@ pub fn make_file(path: &Path, size: u64) -> Result<(), ProbeError> {
     fs::remove_file(&new).and(linked).and_then(|()| File::open(parent)?.sync_all()).map_err(io)
 }
 
-/// Bytes that the file system of a file can still take.
-pub fn free_around(path: &Path) -> Option<u64> {
-    let stat = nix::sys::statvfs::statvfs(path).ok()?;
-    Some(stat.blocks_available().saturating_mul(stat.fragment_size()))
+/// Extends a file to a whole number of blocks, which upstream SPDK requires. Block devices are left as they are.
+///
+/// # Errors
+/// See [`ProbeError`].
+pub fn pad_file(path: &Path, block_size: u32) -> Result<(), ProbeError> {
+    let meta = metadata(path)?;
+    let padded = meta.len().next_multiple_of(u64::from(block_size));
+    if !meta.is_file() || padded == meta.len() {
+        return Ok(());
+    }
+    let extended = File::options().write(true).open(path).and_then(|file| file.set_len(padded));
+    extended.map_err(|source| ProbeError::Io { path: path.to_owned(), source })
+}
+
+/// The sysfs directory of a block device.
+pub fn sysfs_directory(sys: &Path, device: u64) -> PathBuf {
+    sys.join(format!("{}:{}", nix::sys::stat::major(device), nix::sys::stat::minor(device)))
 }
 
 fn metadata(path: &Path) -> Result<fs::Metadata, ProbeError> {
@@ -317,7 +348,7 @@ fn size_of(mut file: &File) -> io::Result<u64> {
 /// What the system knows of a block device that stays the same when it is plugged in elsewhere: a partition's or a
 /// mapped volume's UUID, the serial number, else the world-wide name.
 fn block_identity(sys: &Path, device: u64) -> String {
-    let folder = sys.join(format!("{}:{}", nix::sys::stat::major(device), nix::sys::stat::minor(device)));
+    let folder = sysfs_directory(sys, device);
     let read = |name: &str| {
         let text = fs::read_to_string(folder.join(name)).unwrap_or_default();
         let text = text.trim().to_owned();
@@ -334,11 +365,11 @@ fn block_identity(sys: &Path, device: u64) -> String {
 
 /// Whether a block device has a cache that loses what is not flushed when power does; yes, unless the system says no.
 pub fn has_cache(path: &Path) -> bool {
-    fs::metadata(path).map_or(true, |meta| has_block_cache(Path::new("/sys/dev/block"), meta.rdev()))
+    fs::metadata(path).map_or(true, |meta| has_block_cache(Path::new(SYS_BLOCK), meta.rdev()))
 }
 
 fn has_block_cache(sys: &Path, device: u64) -> bool {
-    let folder = sys.join(format!("{}:{}", nix::sys::stat::major(device), nix::sys::stat::minor(device)));
+    let folder = sysfs_directory(sys, device);
     // A partition has its disk's queue.
     let said =
         ["queue/write_cache", "../queue/write_cache"].iter().find_map(|at| fs::read_to_string(folder.join(at)).ok());

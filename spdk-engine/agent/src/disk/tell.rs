@@ -7,8 +7,6 @@ use crate::state::{DiskWish, Place};
 
 /// Lvols that are no replicas, listed at most.
 const UNMANAGED_MAX: usize = 64;
-/// Free space is told in steps of this, so that writing does not become a stream of events.
-const STEP_BYTES: u64 = 256 * 1024 * 1024;
 
 /// What was asked for.
 pub(super) fn wish(wish: &DiskWish) -> pb::PutDiskRequest {
@@ -43,7 +41,10 @@ pub(super) fn wish(wish: &DiskWish) -> pb::PutDiskRequest {
 /// Puts what is known of the clusters in.
 pub(super) fn usage(disk: &mut pb::Disk, usage: &Usage) {
     disk.size_bytes = usage.size;
-    disk.available_bytes = round(usage.available);
+    disk.available_bytes = usage.available();
+    disk.used_bytes = usage.used;
+    disk.file_system =
+        usage.file_system.map(|space| pb::FileSystem { size_bytes: space.size, available_bytes: space.available });
     let may_take = |lvol: &super::Unmanaged| if lvol.is_snapshot { lvol.allocated } else { lvol.size };
     disk.unmanaged_bytes = usage.unmanaged.iter().map(may_take).sum();
     disk.unmanaged_count = u32::try_from(usage.unmanaged.len()).unwrap_or(u32::MAX);
@@ -54,10 +55,4 @@ pub(super) fn usage(disk: &mut pb::Disk, usage: &Usage) {
         allocated_bytes: lvol.allocated,
     };
     disk.unmanaged = usage.unmanaged.iter().take(UNMANAGED_MAX).map(lvol).collect();
-}
-
-/// Free space in steps, rounded down.
-fn round(available: u64) -> u64 {
-    let step = if available >= STEP_BYTES { STEP_BYTES } else { 1024 * 1024 };
-    available / step * step
 }

@@ -38,7 +38,7 @@ use super::heads::{TIDY, promoted_to};
 use super::permit::{Permit, read_superblock};
 use super::snapshots::Listing;
 use super::{HeadRequest, Promotion, ReplicaContext, ReplicaWish, SnapshotRequest, export, host_nqn};
-use crate::disk::{CLUSTER_BYTES, DiskState, Disks, ReadyDisk};
+use crate::disk::{CLUSTER_BYTES, DiskState, Disks, ReadyDisk, Usage};
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::state::{self, BLOCK_SIZE, MetaArea, ReplicaFile, ReplicaRecord, meta_lvol_name};
@@ -85,6 +85,7 @@ pub(super) struct Owner {
     disk: String,
     disks: Disks,
     disk_state: watch::Receiver<DiskState>,
+    disk_usage: watch::Receiver<Arc<Usage>>,
     context: ReplicaContext,
     file: Option<ReplicaFile>,
     pub(super) record: Option<ReplicaRecord>,
@@ -105,12 +106,13 @@ pub(super) struct Owner {
 
 impl Owner {
     pub(super) fn new(name: &str, disk: &str, disks: Disks, context: ReplicaContext) -> Self {
-        let disk_state = disks.state(disk);
+        let (disk_state, disk_usage) = (disks.state(disk), disks.usage(disk));
         Self {
             name: name.to_owned(),
             disk: disk.to_owned(),
             disks,
             disk_state,
+            disk_usage,
             context,
             file: None,
             record: None,
@@ -169,6 +171,7 @@ impl Owner {
                     Ok(()) => self.settle().await,
                     Err(_) => return,
                 },
+                Ok(()) = self.disk_usage.changed() => self.tell(),
                 () = tokio::time::sleep(RETRY), if retry => self.settle().await,
                 () = tokio::time::sleep(TIDY), if has_spares => self.tidy_heads().await,
                 () = news(&mut self.copying) => self.copy_told().await,
@@ -267,6 +270,7 @@ impl Owner {
         self.disks.unregister(&self.disk, &self.name);
         self.disks.register_known(&disk, &self.name);
         self.disk_state = self.disks.state(&disk);
+        self.disk_usage = self.disks.usage(&disk);
         self.disk = disk;
     }
 
@@ -643,6 +647,7 @@ impl Owner {
 
     pub(super) async fn list_anew(&mut self) {
         self.listing.of = None;
+        self.look_at_disk();
         self.list().await;
         self.tell();
     }
@@ -810,7 +815,7 @@ impl Owner {
             trsvcid: u32::from(self.context.data_address.port()),
             nqn: replica_nqn(&self.name),
         };
-        let record = self.record.as_ref();
+        let (record, usage) = (self.record.as_ref(), self.disk_usage.borrow().clone());
         pb::Replica {
             name: self.name.clone(),
             volume: record.map(|record| record.volume.clone()).unwrap_or_default(),
@@ -823,9 +828,7 @@ impl Owner {
             promoted_epoch: record.map_or(0, |record| record.promoted_epoch),
             promoted_instance: record.map(|record| record.promoted_instance.clone()).unwrap_or_default(),
             data_plane_instance: instance,
-            allocated_bytes: self
-                .disks
-                .allocated(&self.disk, record.map_or(self.name.as_str(), ReplicaRecord::data_name)),
+            allocated_bytes: record.and_then(|record| usage.allocated.get(record.data_name())).copied().unwrap_or(0),
             lineage: record.map(|record| record.lineage.clone()).unwrap_or_default(),
             volatile,
             instance: power,

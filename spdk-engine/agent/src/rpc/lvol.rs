@@ -71,6 +71,8 @@ pub struct NewLvstore<'a> {
     pub cluster_bytes: u64,
     /// Pages of metadata for every hundred clusters.
     pub md_pages_per_100_clusters: u32,
+    /// Bytes to which it must be able to grow. Only `addax-engine` accepts this.
+    pub max_bytes: Option<u64>,
 }
 
 /// A part of a snapshot that is to be copied onto a device.
@@ -248,14 +250,42 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_lvol_create_lvstore(&self, new: &NewLvstore<'_>) -> Result<Uuid, RpcError> {
-        let params = json!({
+        let mut params = json!({
             "bdev_name": new.base_bdev,
             "lvs_name": new.name,
             "cluster_sz": new.cluster_bytes,
             "clear_method": "unmap",
             "num_md_pages_per_cluster_ratio": new.md_pages_per_100_clusters,
         });
+        if let Some(bytes) = new.max_bytes {
+            params["addax_max_size"] = json!(bytes);
+        }
         self.call_as("bdev_lvol_create_lvstore", params, FORMAT_DEADLINE).await
+    }
+
+    /// Makes the data plane read the size of a disk's file or block device again.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn rescan_base_bdev(&self, uring: bool, name: &str) -> Result<(), RpcError> {
+        let method = if uring { "bdev_uring_rescan" } else { "bdev_aio_rescan" };
+        self.call(method, json!({"name": name}), CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Grows an lvstore to the size of its device.
+    ///
+    /// # Errors
+    /// See [`RpcError`]; [`RpcError::is_out_of_space`] if its metadata cannot describe that size.
+    pub async fn bdev_lvol_grow_lvstore(&self, store: &Uuid) -> Result<(), RpcError> {
+        self.call("bdev_lvol_grow_lvstore", json!({"uuid": store}), CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Grows an lvstore as far as its device and its metadata allow. Only `addax-engine` can.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_grow_lvstore_to_limit(&self, store: &Uuid) -> Result<(), RpcError> {
+        self.call("addax_lvol_grow_lvstore_to_limit", json!({"uuid": store}), CALL_DEADLINE).await.map(drop)
     }
 
     /// The lvols of an lvstore.

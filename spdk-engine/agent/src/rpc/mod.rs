@@ -130,6 +130,11 @@ impl RpcError {
         }
     }
 
+    /// Whether the call failed with `ENOSPC`, which the lvol methods report as text.
+    pub fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Method { message, .. } if message.contains("No space left"))
+    }
+
     /// Whether something else is being done with the object.
     pub fn is_busy(&self) -> bool {
         matches!(self, Self::Method { message, .. } if message.contains("busy"))

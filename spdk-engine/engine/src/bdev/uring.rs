@@ -69,7 +69,8 @@ impl FileBdev {
     /// A device over an open file (a simulated one, too).
     pub fn over(params: FileParams, flavour: Flavour, file: Arc<DiskFile>) -> Result<Self, BdevError> {
         let block_size = params.block_size.unwrap_or(file.alignment_bytes.max(512));
-        let num_blocks = blocks_of(file.size_bytes, block_size)?;
+        let bytes = if flavour == Flavour::Uring { whole_blocks(file.size_bytes, block_size) } else { file.size_bytes };
+        let num_blocks = blocks_of(bytes, block_size)?;
         let readonly = matches!(flavour, Flavour::Aio { readonly: true, .. });
         // Without it zeroes are written, by the layer above: slower, and right.
         let discards = matches!(flavour, Flavour::Uring | Flavour::Aio { fallocate: true, .. }) && file.punches_holes;
@@ -103,8 +104,8 @@ impl FileBdev {
 
     /// Takes up a grown file; the caller tells the registry. True when the size has changed.
     pub fn rescan(&self) -> Result<bool, BdevError> {
-        let again = DiskFile::open(&self.path, true).map_err(|e| BdevError::io("rescan", &e))?;
-        let blocks = blocks_of(again.size_bytes, self.info.block_size)?;
+        let bytes = self.file.current_size().map_err(|e| BdevError::io("rescan", &e))?;
+        let blocks = blocks_of(whole_blocks(bytes, self.info.block_size), self.info.block_size)?;
         Ok(self.num_blocks.swap(blocks, Ordering::Relaxed) != blocks)
     }
 
@@ -119,6 +120,11 @@ impl FileBdev {
     pub fn flavour(&self) -> Flavour {
         self.flavour
     }
+}
+
+/// Leaves out a partial last block: a partition or a file that an operator has enlarged can end anywhere.
+fn whole_blocks(bytes: u64, block_size: u32) -> u64 {
+    bytes - bytes.checked_rem(u64::from(block_size)).unwrap_or(0)
 }
 
 fn blocks_of(bytes: u64, block_size: u32) -> Result<u64, BdevError> {

@@ -76,6 +76,15 @@ impl DiskFile {
         })
     }
 
+    /// The present size in bytes of the open file, whatever has happened to its path.
+    pub fn current_size(&self) -> io::Result<u64> {
+        match &self.handle {
+            Handle::Fd(fd) if self.is_block_device => block_device_size(fd.as_raw_fd()),
+            Handle::Fd(fd) => Ok(nix::sys::stat::fstat(fd)?.st_size.cast_unsigned()),
+            Handle::Simulated(_) => Ok(self.size_bytes),
+        }
+    }
+
     /// The descriptor; the simulator's id for a simulated file.
     #[must_use]
     pub fn raw(&self) -> RawFd {

@@ -154,6 +154,12 @@ impl Inner {
     pub(crate) async fn write_clean(&self) -> Result<(), Error> {
         let _guard = self.super_lock.lock().await;
         let geometry = self.geometry();
+        // As SPDK does: a device that was overwritten while in use must not get this store's masks and super block.
+        let found = SuperBlock::parse(&read_super(&*self.device).await?).ok();
+        let layout = |block: &SuperBlock| (block.cluster_size, block.md_start, block.md_len);
+        if found.as_ref().map(layout) != Some(layout(&self.state.borrow().super_block)) {
+            return Err(Error::Damaged("the super block was overwritten while the store was loaded".to_owned()));
+        }
         for kind in [MaskKind::Pages, MaskKind::BlobIds, MaskKind::Clusters] {
             let (offset, room) = geometry.region_bytes(geometry.mask(kind));
             if room == 0 {

@@ -109,10 +109,12 @@ fn plan(device: &Rc<dyn Device>, options: &FormatOptions) -> Result<Geometry, Er
         md_page_size: options.md_page_size,
         md_pages: lvs::md_pages(options.md_pages_per_cluster_ratio, total),
     };
-    let geometry = Geometry::plan(&plan).map_err(|error| match error {
-        GeometryError::Metadata { .. } => Error::NoSpace("metadata takes the whole device"),
-        error => Error::Invalid(error.to_string()),
-    })?;
+    let geometry = Geometry::plan(&plan).and_then(|geometry| geometry.growable_to(options.max_size)).map_err(
+        |error| match error {
+            GeometryError::Metadata { .. } => Error::NoSpace("metadata takes the whole device"),
+            error => Error::Invalid(error.to_string()),
+        },
+    )?;
     check_blocks(device, &geometry)?;
     Ok(geometry)
 }

@@ -13,10 +13,19 @@ impl Store {
     /// Errors: [`Error::NoSpace`] when the room kept for the cluster mask is too small, or the device shrank. A device
     /// that did not grow is no error.
     pub async fn grow(&self) -> Result<(), Error> {
+        self.grow_to(self.inner.device.size_bytes()).await
+    }
+
+    /// Like [`Self::grow`], but uses only as much of the device as the cluster mask can describe.
+    pub async fn grow_to_limit(&self) -> Result<(), Error> {
+        let geometry = self.inner.geometry();
+        self.grow_to(self.inner.device.size_bytes().min(geometry.size_limit().max(geometry.size))).await
+    }
+
+    async fn grow_to(&self, size: u64) -> Result<(), Error> {
         let inner = &self.inner;
         let _operation = inner.begin(&[])?;
         let _guard = inner.super_lock.lock().await;
-        let size = inner.device.size_bytes();
         let (old, mut super_block) = {
             let state = inner.state.borrow();
             (state.geometry, state.super_block.clone())

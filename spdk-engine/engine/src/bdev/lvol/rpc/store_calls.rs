@@ -21,7 +21,8 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_create_lvstore", When::Runtime, |app, p| async move { create(&app, p).await });
     m.add("bdev_lvol_rename_lvstore", When::Runtime, |app, p| async move { rename(&app, p).await });
     m.add("bdev_lvol_delete_lvstore", When::Runtime, |app, p| async move { delete(&app, p).await });
-    m.add("bdev_lvol_grow_lvstore", When::Runtime, |app, p| async move { grow(&app, p).await });
+    m.add("bdev_lvol_grow_lvstore", When::Runtime, |app, p| async move { grow(&app, p, false).await });
+    m.add("addax_lvol_grow_lvstore_to_limit", When::Runtime, |app, p| async move { grow(&app, p, true).await });
 }
 
 #[derive(Deserialize)]
@@ -37,6 +38,9 @@ struct Create {
     num_md_pages_per_cluster_ratio: u32,
     #[serde(default, deserialize_with = "crate::rpc::params::whole")]
     md_page_size: u32,
+    /// Bytes to which the store must be able to grow.
+    #[serde(default)]
+    addax_max_size: u64,
 }
 
 fn or_default(value: u32, default: u32) -> u32 {
@@ -68,6 +72,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         clear_method: request.clear_method.into(),
         md_pages_per_cluster_ratio: or_default(request.num_md_pages_per_cluster_ratio, MD_RATIO),
         md_page_size: page,
+        max_size: request.addax_max_size,
     };
     match lvols.open(&entry, Open::Format(options)).await {
         Ok(store) => Ok(json!(store.shared.uuid.to_string())),
@@ -113,11 +118,13 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
     Ok(json!(true))
 }
 
-async fn grow(app: &App, params: Option<Value>) -> RpcResult {
+async fn grow(app: &App, params: Option<Value>, to_limit: bool) -> RpcResult {
     let request: Which = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let store = find_store(&lvols, request.uuid.as_deref(), request.lvs_name.as_deref())?;
-    let grown = lvols.on_owner(&store, |_, owned| async move { owned.store.grow().await }).await;
-    grown.map_err(|e| failed(&e))?;
+    let grown = lvols.on_owner(&store, move |_, owned| async move {
+        if to_limit { owned.store.grow_to_limit().await } else { owned.store.grow().await }
+    });
+    grown.await.map_err(|e| failed(&e))?;
     Ok(json!(true))
 }

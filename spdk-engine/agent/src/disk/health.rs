@@ -1,0 +1,513 @@
+//! Health checks of a local device whose lvstore is open (consistency rule 26).
+//!
+//! The data plane notices a bad device only when it does I/O, and never notices that the device was unlinked or overwritten. The
+//! agent therefore checks the device through a handle of its own, which leads to the same inode as the data plane's. One check
+//! reads three pages and writes one, all past the page cache:
+//!
+//! | Observation | [`Health`] |
+//! |---|---|
+//! | No page can be read | `Lost`: `DeviceFailed` |
+//! | The device is shorter than its lvstore, holds other content, or holds an earlier image | `Lost`: `DeviceOverwritten` |
+//! | The path is gone or leads to another device; a loop device is detached | `AtRisk`: `DeviceUnlinked`, `DeviceReplaced` |
+//! | A read or the write fails, or the check does not complete | `AtRisk`: `DeviceFailed`, `DeviceReadOnly` |
+//!
+//! *The heartbeat page* is the unused page between the lvstore's metadata and its first data cluster. Each check expects the
+//! random token that the previous check wrote there, which reveals an earlier image of the same lvstore. An lvstore whose
+//! metadata ends exactly at a cluster boundary has no such page, and is checked by reads alone.
+//!
+//! *Invariants.* The heartbeat page is written only right after the device was seen to hold the expected lvstore. A device that
+//! changed under the data plane may mix old and new metadata, so [`Monitor::condemn`] marks it, and [`refuse_condemned`] keeps it
+//! closed until its content is replaced. At most one check of a device runs at a time, on a blocking thread.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, Seek, SeekFrom};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use addax_api::node::{DISK_FAILED, DISK_OVERWRITTEN, DISK_READ_ONLY, DISK_REPLACED, DISK_UNLINKED};
+use blobstore_format::{Geometry, PAGE_SIZE, SuperBlock};
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::libc;
+use nix::sys::statvfs::{FsFlags, fstatvfs};
+use tokio::task::JoinHandle;
+use uuid::Uuid;
+
+use super::Away;
+use super::probe::{self, Store};
+use super::space::FileSystem;
+use crate::error::blocking;
+use crate::state::reserve::is_out_of_space;
+
+/// How long one call of [`Monitor::poll`] waits for its check.
+const WAIT: Duration = Duration::from_secs(2);
+/// Polls in a row without a result after which the device counts as hung. Counting polls instead of seconds keeps an agent
+/// that was itself suspended from blaming the device.
+const HUNG_POLLS: u32 = 3;
+/// Pause before a bad result is confirmed: a read can race with the data plane's write of the super block, and a path can fail over.
+const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
+
+const HEARTBEAT: &[u8] = b"addax-heartbeat\0";
+const CONDEMNED: &[u8] = b"addax-condemned\0";
+
+/// The condition of a device.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    Sound,
+    /// The data must be moved off. What can be read is correct, so the replicas keep running as rebuild sources.
+    AtRisk(Away),
+    /// Nothing correct can be read: the device must be closed.
+    Lost(Away),
+}
+
+/// The result of one check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Report {
+    pub(super) health: Health,
+    /// Size of the device in bytes, if it could be determined.
+    pub(super) size: Option<u64>,
+    /// The file system under a disk file.
+    pub(super) file_system: Option<FileSystem>,
+}
+
+impl From<Health> for Report {
+    fn from(health: Health) -> Self {
+        Self { health, size: None, file_system: None }
+    }
+}
+
+/// Runs the checks of one device without ever blocking its caller for long.
+#[derive(Debug)]
+pub(super) struct Monitor {
+    path: PathBuf,
+    checker: Arc<Mutex<Checker>>,
+    running: Option<JoinHandle<Report>>,
+    polls: u32,
+}
+
+impl Monitor {
+    /// Monitors the device that `held` has open, which should be at `path` and hold the lvstore `lvstore`.
+    pub(super) fn new(held: Arc<File>, path: &Path, lvstore: Uuid) -> Self {
+        let checker = Checker { held, path: path.to_owned(), lvstore, tokens: Vec::new(), preallocated: false };
+        Self { path: path.to_owned(), checker: Arc::new(Mutex::new(checker)), running: None, polls: 0 }
+    }
+
+    /// Starts a check unless one is running, and waits briefly for it. `None` means that it has no result yet.
+    pub(super) async fn poll(&mut self) -> Option<Report> {
+        let checker = self.checker.clone();
+        let check = move || checker.lock().unwrap_or_else(PoisonError::into_inner).confirmed_check();
+        let running = self.running.get_or_insert_with(|| tokio::task::spawn_blocking(check));
+        if let Ok(report) = tokio::time::timeout(WAIT, running).await {
+            (self.running, self.polls) = (None, 0);
+            return report.ok();
+        }
+        self.polls += 1;
+        let hung = || Health::AtRisk(failed(&self.path, "it does not complete I/O")).into();
+        (self.polls >= HUNG_POLLS).then(hung)
+    }
+
+    /// Marks the device as changed while in use, if it holds the expected lvstore.
+    pub(super) async fn condemn(&self) {
+        let checker = self.checker.clone();
+        let marked = blocking(move || checker.lock().unwrap_or_else(PoisonError::into_inner).condemn());
+        match tokio::time::timeout(WAIT, marked).await {
+            Ok(Ok(Ok(()))) => {}
+            outcome => tracing::warn!(path = %self.path.display(), ?outcome, "cannot mark an overwritten disk"),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Checker {
+    held: Arc<File>,
+    path: PathBuf,
+    lvstore: Uuid,
+    /// What the heartbeat page may hold: one token, or also the one before if its write failed. Empty before the first write.
+    tokens: Vec<Vec<u8>>,
+    preallocated: bool,
+}
+
+impl Checker {
+    fn confirmed_check(&mut self) -> Report {
+        let report = self.check();
+        if report.health == Health::Sound {
+            return report;
+        }
+        std::thread::sleep(CONFIRM_PAUSE);
+        self.check()
+    }
+
+    fn check(&mut self) -> Report {
+        let device = match Direct::open(&handle_path(&self.held)) {
+            Ok(device) => device,
+            Err(error) => return Health::Lost(failed(&self.path, error)).into(),
+        };
+        let health = match self.check_content(&device) {
+            Err(error) if !device.has_readable_page() => Health::Lost(failed(&self.path, error)),
+            Ok(Health::Lost(away)) => Health::Lost(away),
+            Ok(health) => detachment(&self.held, &self.path).map_or(health, Health::AtRisk),
+            Err(error) => Health::AtRisk(failed(&self.path, error)),
+        };
+        let file_system = device.is_file.then(|| FileSystem::under(&self.held)).flatten();
+        Report { health, size: Some(device.size), file_system }
+    }
+
+    fn check_content(&mut self, device: &Direct) -> io::Result<Health> {
+        if device.size == 0 && !device.is_file {
+            return Err(Errno::ENXIO.into());
+        }
+        let lost = || Ok(Health::Lost(overwritten(&self.path)));
+        let Some(geometry) = device.layout(self.lvstore)?.filter(|geometry| geometry.size <= device.size) else {
+            return lost();
+        };
+        if device.is_read_only() {
+            return Ok(Health::AtRisk(read_only(&self.path)));
+        }
+        if device.is_file && !self.preallocated {
+            self.preallocated = device.preallocate_metadata(&geometry);
+        }
+        let Some(offset) = heartbeat_offset(&geometry) else { return Ok(Health::Sound) };
+        let found = device.read_page(offset)?;
+        if found == page(CONDEMNED, self.lvstore, Uuid::nil())
+            || !(self.tokens.is_empty() || self.tokens.contains(&found))
+        {
+            return lost();
+        }
+        let token = page(HEARTBEAT, self.lvstore, Uuid::new_v4());
+        let written = device.write_page(offset, &token);
+        self.tokens = if written.is_ok() { vec![token] } else { vec![token, found] };
+        match written {
+            Err(error) if is_write_protected(&error) => Ok(Health::AtRisk(read_only(&self.path))),
+            // A full file system is no fault of the disk (rule 27).
+            Err(error) if !is_out_of_space(&error) => Err(error),
+            _ => Ok(Health::Sound),
+        }
+    }
+
+    fn condemn(&self) -> io::Result<()> {
+        let device = Direct::open(&handle_path(&self.held))?;
+        match device.layout(self.lvstore)?.as_ref().and_then(heartbeat_offset) {
+            Some(offset) => device.write_page(offset, &page(CONDEMNED, self.lvstore, Uuid::nil())),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A device opened for I/O that bypasses the page cache where the file system allows it.
+struct Direct {
+    file: File,
+    size: u64,
+    is_file: bool,
+    is_writable: bool,
+}
+
+impl Direct {
+    fn open(path: &Path) -> io::Result<Self> {
+        let open = |write: bool| {
+            let with = |flags| File::options().read(true).write(write).custom_flags(flags).open(path);
+            match with(libc::O_DSYNC | libc::O_DIRECT) {
+                Err(error) if error.raw_os_error() == Some(libc::EINVAL) => with(libc::O_DSYNC),
+                opened => opened,
+            }
+        };
+        let (mut file, is_writable) = match open(true) {
+            Err(error) if is_write_protected(&error) => (open(false)?, false),
+            opened => (opened?, true),
+        };
+        Ok(Self { size: file.seek(SeekFrom::End(0))?, is_file: file.metadata()?.is_file(), file, is_writable })
+    }
+
+    /// The geometry of the lvstore on the device, if that is `lvstore`. The device may be shorter than the geometry says.
+    fn layout(&self, lvstore: Uuid) -> io::Result<Option<Geometry>> {
+        let Ok(super_block) = SuperBlock::parse(&self.read_page(0)?) else { return Ok(None) };
+        let size = self.size.max(super_block.size);
+        let store = probe::lvstore(&super_block, size, |offset| self.read_page(offset))?;
+        let is_expected = matches!(store, Store::Named(names) if names.uuid == lvstore);
+        Ok(Geometry::of(&super_block, size).ok().filter(|_| is_expected))
+    }
+
+    /// Reads one page; bytes beyond the end read as zeroes.
+    fn read_page(&self, offset: u64) -> io::Result<Vec<u8>> {
+        with_aligned_page(|page| self.file.read_at(page, offset).map(|_| page.to_vec()))
+    }
+
+    fn write_page(&self, offset: u64, content: &[u8]) -> io::Result<()> {
+        with_aligned_page(|page| {
+            page.copy_from_slice(content);
+            self.file.write_all_at(page, offset)
+        })
+    }
+
+    /// Distinguishes a few bad sectors from a device that is gone.
+    fn has_readable_page(&self) -> bool {
+        let pages = self.size / PAGE_SIZE as u64;
+        pages > 0 && [0, pages / 2, pages - 1].iter().any(|page| self.read_page(page * PAGE_SIZE as u64).is_ok())
+    }
+
+    fn is_read_only(&self) -> bool {
+        let is_protected = match self.is_file {
+            true => fstatvfs(&self.file).is_ok_and(|stat| stat.flags().contains(FsFlags::ST_RDONLY)),
+            false => self.file.metadata().is_ok_and(|meta| block_attribute(&meta, "ro") == "1"),
+        };
+        is_protected || !self.is_writable
+    }
+
+    /// Allocates the blocks of the metadata region in a sparse file. Deleting a snapshot writes new metadata pages before it
+    /// frees anything, so it would otherwise fail on a full file system (rule 27). Returns false if it is worth another try.
+    fn preallocate_metadata(&self, geometry: &Geometry) -> bool {
+        let bytes = geometry.cluster_offset(geometry.md_clusters()).cast_signed();
+        matches!(fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, bytes), Ok(()) | Err(Errno::EOPNOTSUPP))
+    }
+}
+
+fn with_aligned_page<T>(work: impl FnOnce(&mut [u8]) -> T) -> T {
+    let mut buffer = [0; 2 * PAGE_SIZE];
+    let start = buffer.as_ptr().addr().wrapping_neg() % PAGE_SIZE;
+    work(&mut buffer[start..start + PAGE_SIZE])
+}
+
+fn heartbeat_offset(geometry: &Geometry) -> Option<u64> {
+    let offset = geometry.cluster_offset(geometry.md_clusters()) - PAGE_SIZE as u64;
+    (offset >= geometry.page_offset(geometry.md_len)).then_some(offset)
+}
+
+fn page(kind: &[u8], lvstore: Uuid, token: Uuid) -> Vec<u8> {
+    let mut page = [kind, lvstore.as_bytes(), token.as_bytes()].concat();
+    page.resize(PAGE_SIZE, 0);
+    page
+}
+
+fn is_write_protected(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied)
+}
+
+/// A sysfs attribute of a block device; empty if it has none of that name.
+fn block_attribute(meta: &Metadata, name: &str) -> String {
+    let path = probe::sysfs_directory(Path::new(probe::SYS_BLOCK), meta.rdev()).join(name);
+    fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+}
+
+fn is_same_device(a: &Metadata, b: &Metadata) -> bool {
+    match (a.file_type().is_block_device(), b.file_type().is_block_device()) {
+        (true, true) => a.rdev() == b.rdev(),
+        _ => (a.dev(), a.ino()) == (b.dev(), b.ino()),
+    }
+}
+
+/// A path by which this and other processes can open the device of `held`, even if it has no name any more.
+pub(super) fn handle_path(held: &File) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), held.as_raw_fd()).into()
+}
+
+/// Why the device of `held` could not be opened by `path` again once every handle to it is closed; `None` if it could.
+pub(super) fn detachment(held: &File, path: &Path) -> Option<Away> {
+    let ours = held.metadata().ok()?;
+    let is_loop = |attribute, test: fn(&str) -> bool| !ours.is_file() && test(&block_attribute(&ours, attribute));
+    let (reason, problem) = match fs::metadata(path) {
+        Ok(found) if !is_same_device(&ours, &found) => (DISK_REPLACED, "was replaced by another file or device"),
+        Err(_) => (DISK_UNLINKED, "was deleted, renamed or unmounted"),
+        // The kernel defers the detaching of an open loop device to its last close.
+        Ok(_) if is_loop("loop/autoclear", |flag| flag == "1") => (DISK_UNLINKED, "is a loop device that was detached"),
+        Ok(_) if is_loop("loop/backing_file", |name| name.ends_with(" (deleted)")) => {
+            (DISK_UNLINKED, "is a loop device whose backing file was deleted")
+        }
+        Ok(_) => return None,
+    };
+    Some(detached(reason, path, problem))
+}
+
+pub(super) fn detached(reason: &'static str, path: &Path, problem: &str) -> Away {
+    let message = format!(
+        "{} {problem} while the disk was in use. The disk is still open, and its replicas serve as rebuild sources. Restore \
+         the path, or keep the node running until the replicas have moved and then remove the disk",
+        path.display()
+    );
+    Away::lasting(reason, message)
+}
+
+/// Whether closing `held` and the data plane's handle would destroy the file.
+pub(super) fn is_last_link(held: &File) -> bool {
+    held.metadata().is_ok_and(|meta| meta.is_file() && meta.nlink() == 0)
+}
+
+/// Whether the device at `path` holds the lvstore.
+///
+/// # Errors
+/// The device cannot be read.
+pub(super) fn holds(path: &Path, lvstore: Uuid) -> io::Result<bool> {
+    Ok(Direct::open(path)?.layout(lvstore)?.is_some())
+}
+
+/// A path to the device on which the process `pid` has `lvstore` open. That is `path` unless the device was unlinked or replaced
+/// before this agent started.
+pub(super) fn find_open(pid: i32, path: &Path, lvstore: Uuid) -> Option<PathBuf> {
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let devices = descriptors.filter_map(|entry| Some((entry.path(), fs::metadata(entry.path()).ok()?)));
+    let devices: Vec<_> = devices.filter(|(_, meta)| meta.is_file() || meta.file_type().is_block_device()).collect();
+    let has_lvstore = |path: &Path| holds(path, lvstore).unwrap_or(false);
+    let is_open = fs::metadata(path).is_ok_and(|named| devices.iter().any(|(_, meta)| is_same_device(meta, &named)));
+    let is_intact = has_lvstore(path);
+    if is_open && is_intact {
+        return Some(path.to_owned());
+    }
+    // The descriptors of a data plane in another container cannot be listed.
+    let found = devices.into_iter().map(|(descriptor, _)| descriptor).find(|descriptor| has_lvstore(descriptor));
+    found.or_else(|| (is_open || is_intact).then(|| path.to_owned()))
+}
+
+/// Refuses a device that [`Monitor::condemn`] has marked.
+pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), Away> {
+    let read = || {
+        let device = Direct::open(path).ok()?;
+        device.read_page(heartbeat_offset(&device.layout(lvstore).ok()??)?).ok()
+    };
+    if read() == Some(page(CONDEMNED, lvstore, Uuid::nil())) { Err(overwritten(path)) } else { Ok(()) }
+}
+
+pub(super) fn failed(place: &Path, cause: impl std::fmt::Display) -> Away {
+    let message = format!(
+        "{} failed a health check: {cause}. Check the kernel log, and repair or replace the device",
+        place.display()
+    );
+    Away::lasting(DISK_FAILED, message)
+}
+
+fn read_only(path: &Path) -> Away {
+    let message = format!(
+        "{} has become read-only. Check the kernel log, and make the device or its file system writable again",
+        path.display()
+    );
+    Away::lasting(DISK_READ_ONLY, message)
+}
+
+pub(super) fn overwritten(place: &Path) -> Away {
+    let message = format!(
+        "{} was truncated or overwritten while the disk was in use, so its content cannot be trusted, and it was closed. \
+         Remove the disk once its replicas have been replaced, or copy a complete image of the disk over it",
+        place.display()
+    );
+    Away::lasting(DISK_OVERWRITTEN, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake_plane::FakeStore;
+
+    const SIZE: u64 = 8 << 20;
+
+    /// A disk file with an lvstore, and its checker after a first, sound check.
+    fn disk() -> (tempfile::TempDir, PathBuf, Checker) {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, lvstore) = (directory.path().join("disk"), Uuid::new_v4());
+        probe::make_file(&path, SIZE).unwrap();
+        FakeStore { uuid: lvstore.to_string(), name: "s".to_owned(), clusters: 8, lvols: [].into() }.write_names(&path);
+        let held = Arc::new(File::open(&path).unwrap());
+        let mut checker = Checker { held, path: path.clone(), lvstore, tokens: Vec::new(), preallocated: false };
+        assert_eq!(checker.check().health, Health::Sound);
+        (directory, path, checker)
+    }
+
+    fn outcome(checker: &mut Checker) -> String {
+        match checker.check().health {
+            Health::Sound => "sound".to_owned(),
+            Health::AtRisk(away) => format!("serves: {}", away.reason),
+            Health::Lost(away) => format!("closes: {}", away.reason),
+        }
+    }
+
+    fn writable(path: &Path) -> File {
+        File::options().write(true).open(path).unwrap()
+    }
+
+    #[test]
+    fn rule_26_mishaps_with_the_file_are_noticed() {
+        let mishaps: [(fn(&Path), &str); 8] = [
+            (|path| fs::remove_file(path).unwrap(), "serves: DeviceUnlinked"),
+            (|path| fs::rename(path, path.with_extension("old")).unwrap(), "serves: DeviceUnlinked"),
+            (
+                |path| {
+                    fs::copy(path, path.with_extension("new")).unwrap();
+                    fs::rename(path.with_extension("new"), path).unwrap();
+                },
+                "serves: DeviceReplaced",
+            ),
+            (
+                |path| {
+                    fs::rename(path, path.with_extension("old")).unwrap();
+                    std::os::unix::fs::symlink(path.with_extension("old"), path).unwrap();
+                },
+                "sound",
+            ),
+            (|path| writable(path).set_len(2 * SIZE).unwrap(), "sound"),
+            (|path| writable(path).set_len(SIZE - 4096).unwrap(), "closes: DeviceOverwritten"),
+            (|path| writable(path).set_len(0).unwrap(), "closes: DeviceOverwritten"),
+            (|path| writable(path).write_all_at(&[0; 512], 0).unwrap(), "closes: DeviceOverwritten"),
+        ];
+        for (index, (mishap, expected)) in mishaps.into_iter().enumerate() {
+            let (_directory, path, mut checker) = disk();
+            mishap(&path);
+            assert_eq!(outcome(&mut checker), expected, "mishap {index}");
+        }
+    }
+
+    #[test]
+    fn rule_26_an_image_restored_in_place_is_condemned_until_it_is_restored_again() {
+        let (_directory, path, mut checker) = disk();
+        let image = fs::read(&path).unwrap();
+        assert_eq!(outcome(&mut checker), "sound");
+        fs::write(&path, &image).unwrap();
+        assert_eq!(outcome(&mut checker), "closes: DeviceOverwritten");
+        checker.condemn().unwrap();
+        assert_eq!(refuse_condemned(&path, checker.lvstore).unwrap_err().reason, DISK_OVERWRITTEN);
+        // A restarted agent knows no token.
+        checker.tokens.clear();
+        assert_eq!(outcome(&mut checker), "closes: DeviceOverwritten");
+        fs::write(&path, &image).unwrap();
+        refuse_condemned(&path, checker.lvstore).unwrap();
+    }
+
+    #[test]
+    fn foreign_content_is_never_written_to() {
+        let (_directory, path, mut checker) = disk();
+        let foreign = vec![7; SIZE as usize];
+        fs::write(&path, &foreign).unwrap();
+        assert_eq!(outcome(&mut checker), "closes: DeviceOverwritten");
+        checker.condemn().unwrap();
+        assert!(fs::read(&path).unwrap() == foreign);
+    }
+
+    #[test]
+    fn the_heartbeat_page_is_neither_metadata_nor_data() {
+        let geometry = FakeStore::geometry(SIZE);
+        assert_eq!(heartbeat_offset(&geometry), Some((1 << 20) - 4096));
+        let filled = Geometry { md_len: geometry.pages_per_cluster() - geometry.md_start, ..geometry };
+        assert_eq!(heartbeat_offset(&filled), None);
+    }
+
+    #[test]
+    fn a_new_agent_finds_the_file_that_the_data_plane_has_open_and_not_its_copy() {
+        let (_directory, path, checker) = disk();
+        let find = || find_open(std::process::id().cast_signed(), &path, checker.lvstore);
+        assert_eq!(find(), Some(path.clone()));
+        let image = fs::read(&path).unwrap();
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, image).unwrap();
+        assert_eq!(find(), Some(handle_path(&checker.held)));
+    }
+
+    #[tokio::test]
+    async fn a_check_that_hangs_is_reported_and_not_started_twice() {
+        let (_directory, path, checker) = disk();
+        let mut monitor = Monitor::new(checker.held, &path, checker.lvstore);
+        let (release, released) = tokio::sync::oneshot::channel();
+        monitor.running = Some(tokio::spawn(async { released.await.unwrap() }));
+        monitor.polls = HUNG_POLLS - 1;
+        assert!(matches!(monitor.poll().await.unwrap().health, Health::AtRisk(away) if away.reason == DISK_FAILED));
+        release.send(Health::Sound.into()).unwrap();
+        assert_eq!(monitor.poll().await, Some(Health::Sound.into()));
+    }
+}

@@ -1,0 +1,90 @@
+//! The space of a disk: who uses it, and how much is free.
+//!
+//! *Invariants.* The values of the lvstore are exact. The free space of the file system under a disk file also changes with
+//! files that are not Addax's, such as logs; [`FileSystem::settled`] ignores small changes of that kind, so that an idle node
+//! causes no API writes.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+
+use uuid::Uuid;
+
+use super::CLUSTER_BYTES;
+
+/// The space of a disk as last measured. All sizes are in bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Capacity of the lvstore for data.
+    pub size: u64,
+    /// Clusters that belong to an lvol.
+    pub used: u64,
+    /// The file system under a disk file.
+    pub file_system: Option<FileSystem>,
+    /// Clusters of each lvol that belongs to a replica, by the lvol's name.
+    pub allocated: BTreeMap<String, u64>,
+    /// Lvols that belong to no replica of this node.
+    pub unmanaged: Vec<Unmanaged>,
+}
+
+impl Usage {
+    /// Bytes that can still be written. A sparse file cannot take more than its file system has.
+    pub fn available(&self) -> u64 {
+        let free = self.size.saturating_sub(self.used);
+        self.file_system.map_or(free, |file_system| free.min(file_system.available))
+    }
+}
+
+/// An lvol that is no replica of this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unmanaged {
+    /// Its name.
+    pub name: String,
+    /// Its UUID.
+    pub uuid: Uuid,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Bytes that it has.
+    pub allocated: u64,
+    /// Whether it is a snapshot, which takes no more than it has.
+    pub is_snapshot: bool,
+}
+
+/// The space of a file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileSystem {
+    /// Capacity.
+    pub size: u64,
+    /// Free space for unprivileged users, in whole clusters.
+    pub available: u64,
+}
+
+impl FileSystem {
+    /// The file system that holds an open file.
+    pub(super) fn under(file: &File) -> Option<Self> {
+        let stat = nix::sys::statvfs::fstatvfs(file).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
+        let available = bytes(stat.blocks_available()) / CLUSTER_BYTES * CLUSTER_BYTES;
+        Some(Self { size: bytes(stat.blocks()), available })
+    }
+
+    /// This measurement, or `reported` if both values are within one percent of it.
+    pub(super) fn settled(self, reported: Option<Self>) -> Self {
+        let is_near = |new: u64, old: u64| new.abs_diff(old) <= old / 100;
+        reported.filter(|old| is_near(self.size, old.size) && is_near(self.available, old.available)).unwrap_or(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_changes_of_a_file_system_are_reported_only_when_it_is_nearly_full() {
+        let free = |mib: u64| FileSystem { size: 1 << 40, available: mib << 20 };
+        for (reported, measured, expected) in [(10_000, 9_950, 10_000), (10_000, 9_800, 9_800), (50, 49, 49), (0, 1, 1)]
+        {
+            assert_eq!(free(measured).settled(Some(free(reported))), free(expected));
+        }
+        assert_eq!(free(7).settled(None), free(7));
+    }
+}
