@@ -320,6 +320,18 @@ spec:
                 additionalProperties:
                   description: An engine's view of one replica.
                   properties:
+                    cause:
+                      description: Why a replica left the in-sync set, or why its rebuild ended.
+                      enum:
+                      - OutOfSpace
+                      - ConnectionLost
+                      - Unresponsive
+                      - IoError
+                      - DataLost
+                      - NoSource
+                      - OperationMissed
+                      nullable: true
+                      type: string
                     message:
                       description: Why it is as it is.
                       type: string

@@ -276,6 +276,22 @@ spec:
                     diskUUID:
                       description: UUID of the disk's lvstore; another one means another disk.
                       type: string
+                    fileSystem:
+                      description: Space of the file system under a disk file; absent for other types of disk.
+                      nullable: true
+                      properties:
+                        available:
+                          description: Free space, in bytes.
+                          format: int64
+                          type: integer
+                        size:
+                          description: Capacity, in bytes.
+                          format: int64
+                          type: integer
+                      required:
+                      - available
+                      - size
+                      type: object
                     fingerprint:
                       description: Fingerprint of what the device holds, when that keeps it from being formatted.
                       type: string
@@ -295,7 +311,9 @@ spec:
                       type: object
                     storageAvailable:
                       default: 0
-                      description: Free now, rounded down so that it does not change with every write.
+                      description: >-
+                        Free space of the lvstore, or of the file system under a disk file if that is
+                        less. Under load it is updated every 10 seconds.
                       format: int64
                       type: integer
                     storageMaximum:
@@ -310,6 +328,10 @@ spec:
                       type: integer
                     storageUnmanaged:
                       description: What lvols that are no copies of ours may take.
+                      format: int64
+                      type: integer
+                    storageUsed:
+                      description: Space that replicas and other lvols have allocated.
                       format: int64
                       type: integer
                     unmanaged:

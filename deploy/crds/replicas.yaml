@@ -166,6 +166,11 @@ spec:
                 - traddr
                 - trsvcid
                 type: object
+              allocatedBytes:
+                description: Bytes that the replica's head occupies on its disk, excluding snapshots.
+                format: int64
+                minimum: 0.0
+                type: integer
               conditions:
                 description: Facts about the replica.
                 items:

@@ -7,6 +7,7 @@ pub mod attacks;
 pub mod chaos;
 pub mod cluster;
 pub mod disk_image;
+pub mod disks;
 pub mod door;
 pub mod engine;
 pub mod guest;

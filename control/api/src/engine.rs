@@ -180,6 +180,28 @@ pub struct ReplicaMode {
     /// Why it is as it is.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// Why the replica left the in-sync set, or why its rebuild ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<FailureCause>,
+}
+
+/// Why a replica left the in-sync set, or why its rebuild ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum FailureCause {
+    /// The replica's disk ran out of space.
+    OutOfSpace,
+    /// The connection to the replica did not return in time.
+    ConnectionLost,
+    /// The replica did not complete I/O in time, while the others did.
+    Unresponsive,
+    /// The replica failed a read or a write.
+    IoError,
+    /// The replica lost writes that it had acknowledged.
+    DataLost,
+    /// No in-sync replica could read the data to be copied.
+    NoSource,
+    /// The replica did not take part in a snapshot or a revert.
+    OperationMissed,
 }
 
 /// What an engine does with a replica.

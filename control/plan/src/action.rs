@@ -317,6 +317,8 @@ pub enum AgentCall {
         write_through: bool,
         /// Whether replicas of other nodes are reached by TLS.
         encrypted_legs: bool,
+        /// The number of replicas that the volume should have.
+        replica_count: u32,
         /// The image of a process of its own, empty for the installed program; `None` for the node's process.
         own_process: Option<String>,
     },
@@ -349,6 +351,13 @@ pub enum AgentCall {
         allowed_hosts: Vec<String>,
         /// On what terms; their keys are added on the way.
         terms: Terms,
+    },
+    /// Set the number of replicas that the volume should have, which decides whether a full replica may leave (rule 27).
+    SetReplicaCount {
+        /// The volume.
+        volume: String,
+        /// The requested number.
+        count: u32,
     },
     /// Take a copy of a program as an image.
     PutImage {
@@ -524,6 +533,7 @@ impl AgentCall {
             | AgentCall::DeleteReplica { name, .. } => CallTarget::Replica(name.clone()),
             AgentCall::StartEngine { volume, .. }
             | AgentCall::StopEngine { volume }
+            | AgentCall::SetReplicaCount { volume, .. }
             | AgentCall::SetAllowedHosts { volume, .. } => CallTarget::Engine(volume.clone()),
             AgentCall::AddReplica { volume, replica, .. } | AgentCall::RemoveReplica { volume, replica } => {
                 CallTarget::Member(volume.clone(), replica.clone())

@@ -250,6 +250,7 @@ impl AgentBuilder {
             engine_instance: format!("e{epoch}"),
             best_effort: false,
             record_old: false,
+            replica_count: None,
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),
             allowed_hosts: Vec::new(),
             access: Default::default(),
@@ -264,7 +265,7 @@ impl AgentBuilder {
 }
 
 pub(crate) fn member(mode: MemberMode) -> AgentMember {
-    AgentMember { mode, copied_bytes: 0, total_bytes: 0, message: String::new(), changed_at: at(0) }
+    AgentMember { mode, copied_bytes: 0, total_bytes: 0, message: String::new(), cause: None, changed_at: at(0) }
 }
 
 impl Part for AgentBuilder {
@@ -529,6 +530,7 @@ impl EngineBuilder {
             mode,
             progress_percent: None,
             message: String::new(),
+            cause: None,
         };
         let status = self.0.status.get_or_insert_default();
         status.current_state = InstanceState::Running;

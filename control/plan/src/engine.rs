@@ -151,7 +151,12 @@ impl<'a> Pass<'a> {
         for name in self.engine.spec.replica_addresses.keys() {
             let failure = self.failure(&self.member(name)).filter(|failure| self.now < failure.retry_at);
             if let (Some(failure), false) = (failure, modes.contains_key(name)) {
-                let refused = ReplicaMode { mode: Mode::ERR, progress_percent: None, message: failure.message.clone() };
+                let refused = ReplicaMode {
+                    mode: Mode::ERR,
+                    progress_percent: None,
+                    message: failure.message.clone(),
+                    cause: None,
+                };
                 modes.insert(name.clone(), refused);
             }
         }
@@ -164,7 +169,7 @@ impl<'a> Pass<'a> {
         let before = self.engine.status.as_ref().and_then(|status| status.replica_modes.get(name));
         let is_new = before.is_none_or(|before| before.mode == Mode::WO && before.progress_percent.is_none());
         let due = write::after(member.changed_at, JOIN_WITHIN_SECONDS);
-        (member.mode == MemberMode::Out && is_new && self.now < due).then_some(due)
+        (member.mode == MemberMode::Out && member.cause.is_none() && is_new && self.now < due).then_some(due)
     }
 
     fn member(&self, replica: &str) -> CallTarget {
@@ -216,11 +221,20 @@ impl<'a> Pass<'a> {
             }
             InstanceState::Running => {
                 let mut actions = self.ask_hosts(seen);
+                let count = self.replica_count();
+                if actions.is_empty() && count > 0 && seen.replica_count.is_some_and(|known| known != count) {
+                    actions.push(self.call(AgentCall::SetReplicaCount { volume: self.volume.to_owned(), count }));
+                }
                 actions.extend(self.ask_members(seen));
                 actions
             }
             _ => Vec::new(),
         }
+    }
+
+    /// The number of replicas that the volume should have; 0 if the Volume object is not known.
+    fn replica_count(&self) -> u32 {
+        self.observed.volumes.get(self.volume).map_or(0, |volume| volume.spec.number_of_replicas)
     }
 
     /// The image for a process of its own: the volume's, else the one that has stayed up as the node's, once that is known.
@@ -247,6 +261,7 @@ impl<'a> Pass<'a> {
             checksums: spec.checksums,
             write_through: spec.write_through,
             encrypted_legs: spec.encrypted_legs,
+            replica_count: self.replica_count(),
             own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),
         })
     }
@@ -322,6 +337,7 @@ fn joining(member: &AgentMember) -> ReplicaMode {
         mode: Mode::WO,
         progress_percent: None,
         message: if member.message.is_empty() { "being connected".to_owned() } else { member.message.clone() },
+        cause: None,
     }
 }
 
@@ -333,13 +349,32 @@ fn mode(member: &AgentMember) -> ReplicaMode {
         MemberMode::Out => (Mode::ERR, None),
         MemberMode::Rebuilding => (Mode::WO, Some(u32::try_from(percent.min(100)).unwrap_or(100))),
     };
-    ReplicaMode { mode, progress_percent, message: member.message.clone() }
+    ReplicaMode { mode, progress_percent, message: member.message.clone(), cause: member.cause }
 }
 
 #[cfg(test)]
 mod tests {
+    use addax_api::engine::FailureCause;
+
     use super::*;
     use crate::build::{address, agent, at, calls, engine, failure, node, observed, replica, volume};
+
+    #[test]
+    fn rule_27_the_engine_learns_the_replica_count_and_reports_why_a_replica_left() {
+        let mut observed = running(&[("a", MemberMode::Out)]).with(volume("v"));
+        let count = observed.volumes.get("v").unwrap().spec.number_of_replicas;
+        let set = AgentCall::SetReplicaCount { volume: "v".to_owned(), count };
+        for (known, is_set) in [(None, false), (Some(count + 1), true), (Some(count), false)] {
+            let running = observed.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap();
+            running.replica_count = known;
+            running.replicas.get_mut("a").unwrap().cause = Some(FailureCause::OutOfSpace);
+            let actions = plan(&observed, "v-e", at(0));
+            assert_eq!(calls(&actions).contains(&set), is_set, "{known:?}");
+            let status = observed.apply(&actions).engines.get("v-e").unwrap().status.clone().unwrap();
+            let shown = &status.replica_modes["a"];
+            assert_eq!((shown.mode, shown.cause), (Mode::ERR, Some(FailureCause::OutOfSpace)));
+        }
+    }
 
     fn seen() -> Observed {
         observed()
@@ -505,6 +540,7 @@ mod tests {
             copied_bytes: 999,
             total_bytes: 1000,
             message: String::new(),
+            cause: None,
             changed_at: at(0),
         };
         assert_eq!(mode(&member).progress_percent, Some(99));

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use addax_api::ResourceExt;
 use addax_api::access::Terms;
+use addax_api::engine::FailureCause;
 use addax_api::engine::Mode;
 use addax_api::integrity::Damage;
 use addax_api::node::{DiskSpec, DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
@@ -295,6 +296,8 @@ pub struct AgentEngine {
     pub best_effort: bool,
     /// It cannot open the volume, since a replica knows more than the record.
     pub record_old: bool,
+    /// The replica count that it was given last; `None` if its agent takes none.
+    pub replica_count: Option<u32>,
     /// The replicas it uses or has put out of use.
     pub replicas: BTreeMap<String, AgentMember>,
     /// The hosts that may connect.
@@ -360,6 +363,8 @@ pub struct AgentMember {
     pub total_bytes: u64,
     /// Why it is as it is.
     pub message: String,
+    /// Why it left the in-sync set, or why its rebuild ended.
+    pub cause: Option<FailureCause>,
     /// When this manager saw its mode change last, or first saw it.
     pub changed_at: Timestamp,
 }

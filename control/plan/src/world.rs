@@ -236,6 +236,10 @@ impl World {
                 (engine.allowed_hosts, engine.access.terms) = (allowed_hosts.clone(), terms.clone());
                 Ok(())
             }
+            AgentCall::SetReplicaCount { volume, count } => {
+                self.agent(node).engines.get_mut(volume).unwrap().replica_count = Some(*count);
+                Ok(())
+            }
             AgentCall::SetRebuildLimit { bytes_per_second } => {
                 self.agent(node).rebuild_limit = *bytes_per_second;
                 Ok(())

@@ -102,6 +102,8 @@ pub struct Core {
     pub(crate) life: Life,
     /// No member is certain to hold every acknowledged write, and hosts that may know better are attached.
     pub(crate) hosts_must_detach: bool,
+    /// How many replicas the volume should have; `None` until the runner has reported it.
+    pub(crate) replica_count: Option<u32>,
     /// Time of the input being taken.
     pub(crate) now: Nanos,
     /// Legs whose answer an acknowledgement needs now: required ones and mirrored joiners.
@@ -184,6 +186,7 @@ impl Core {
             opened_single,
             life: Life::Running,
             hosts_must_detach: params.hosts_must_detach,
+            replica_count: None,
             now: 0,
             expected: LegMask::EMPTY,
             ready: VecDeque::new(),
@@ -251,6 +254,7 @@ impl Core {
             Input::LegBack { leg, cache_lost } => self.apply_leg_back(now, leg, cache_lost, out),
             Input::LegInstance { leg, instance } => self.apply_leg_instance(leg, &instance),
             Input::HostsDetached => self.apply_hosts_detached(),
+            Input::ReplicaCount { count } => self.replica_count = Some(count),
             Input::LegFenced { leg } => self.apply_leg_fenced(leg, out),
             Input::SwapAnswer { swap, outcome } => self.apply_swap_answer(now, swap, outcome, out),
             Input::AddLeg { leg, replica, local, meta } => self.apply_add_leg(leg, replica, (local, meta), out),
@@ -270,6 +274,7 @@ impl Core {
                     self.close_snapshot(out);
                     self.scrub.end();
                     self.life = Life::Draining;
+                    self.retry_full_meta();
                 }
             }
             Input::CopyLimit { bytes_per_s } => self.pace.set_limit(bytes_per_s),
@@ -354,6 +359,7 @@ impl Core {
             self.pump_marks(); // Room that was made is used by the same meta write.
         }
         self.pump_meta(out);
+        self.pump_space(out);
     }
 
     /// Asks to be woken for the next deadline, when it is another one than last time.

@@ -25,6 +25,8 @@
 //!   ([`crate::Core::note_sums`]), and those of what was read by `ReadDone`.
 //! - Hashes of the same blocks on two legs are equal only when the blocks are: the runner asks all legs under one key, drawn
 //!   anew for every rebuild and never shown to hosts.
+//! - A write of [`Payload::Copy`] fails with [`LegError::NoSpace`] only if a block that differs cannot be changed. All blocks
+//!   that can be changed have been written then (rule 27).
 //! - A transport that hangs is the runner's to end: its timeout turns it into `LegLost`. A disk that hangs behind one that
 //!   lives is found by the core, which asks for [`Action::LegReset`].
 
@@ -150,7 +152,7 @@ pub enum HostError {
     /// No member could read or write these blocks.
     #[error("media error")]
     Media,
-    /// At least one member has no room; the blocks hold what they held before, or part of the new data.
+    /// Too few replicas have space for the change (rule 27); the blocks hold what they held before, or part of the new data.
     #[error("no space")]
     NoSpace,
     /// The range is empty or reaches beyond the end of the volume.
@@ -512,6 +514,11 @@ pub enum Event {
         /// Why, when there is nothing to be written.
         why: Option<MetaError>,
     },
+    /// An in-sync replica has no space for a write to its metadata area (rule 27).
+    MetaFull {
+        /// Which leg.
+        leg: LegId,
+    },
     /// The runner asked to remove a member that must stay.
     RemoveRefused {
         /// Which.
@@ -612,6 +619,11 @@ pub enum Input {
     },
     /// All hosts that were attached before this engine opened have detached or restarted.
     HostsDetached,
+    /// The number of replicas that the volume should have, for rule 27. Until it is known, the size of the in-sync set counts.
+    ReplicaCount {
+        /// The requested number.
+        count: u32,
+    },
     /// A replica refused a new session for good: it was promoted to a newer epoch (rule 13). The core stops.
     LegFenced {
         /// Which.

@@ -192,9 +192,12 @@ impl Core {
         !self.legs.iter().any(|l| l.role == Role::Member && l.eject.is_some())
     }
 
-    /// No I/O on a meta area is in flight, and no flush before bits clear.
+    /// No I/O on a meta area is in flight, no flush before bits clear, and no I/O of a rebuild that has just failed.
     fn is_still(&self) -> bool {
-        self.marks.is_quiet() && self.scrub.is_still() && !self.io.in_flight().any(|entry| entry.owner.is_meta())
+        self.marks.is_quiet()
+            && self.scrub.is_still()
+            && self.copies.is_idle()
+            && !self.io.in_flight().any(|entry| entry.owner.is_meta())
     }
 
     pub(crate) fn expand_flush_done(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {

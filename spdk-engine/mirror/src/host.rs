@@ -235,6 +235,11 @@ impl Core {
 
     /// Its range is its own now: send it.
     pub(crate) fn start_host(&mut self, slot: u32, out: &mut Vec<Action>) {
+        if self.is_blocked_by_space()
+            && self.host.get(slot).is_some_and(|o| o.stage == Stage::Waiting && o.op.changes_blocks())
+        {
+            return self.answer(slot, Err(HostError::NoSpace), out);
+        }
         if self.wib.is_some() && !self.enter_regions(slot) {
             return;
         }
@@ -392,12 +397,18 @@ impl Core {
         let holders = if op.settled { staying.without(op.failed) } else { op.ok.and(staying) };
         let someone_has_it = !holders.is_empty();
         let member_full = !op.full.and(fresh).and(staying).is_empty() && op.op != Op::Flush;
-        if someone_has_it && (op.settled || !member_full) {
-            let reason = DropReason::WriteFailed(op.error.unwrap_or(LegError::Other));
+        if someone_has_it && (op.settled || !member_full || self.may_go_on_with(holders)) {
+            // `error` is the last one that any leg reported.
+            let other = op.error.filter(|error| *error != LegError::NoSpace).unwrap_or(LegError::Other);
             for leg in fresh.iter() {
-                self.eject_or_drop(leg, reason);
+                let error = if op.full.contains(leg) { LegError::NoSpace } else { other };
+                self.eject_or_drop(leg, DropReason::WriteFailed(error));
             }
             return;
+        }
+        #[cfg(feature = "planted-bugs")]
+        if member_full && self.options.bug == Some(crate::PlantedBug::Rule27NotResynchronized) {
+            return self.answer(slot, Err(HostError::NoSpace), out);
         }
         if op.op == Op::Flush {
             self.answer(slot, Err(host_error(op.error.unwrap_or(LegError::Other))), out);

@@ -20,7 +20,7 @@
 //! cannot leave. Its bits say nothing then, which is right while there is nobody it could differ from, and whoever
 //! joins it gets the bits from memory. But a record that it does not carry could be taken back by an old copy of the
 //! record (rule 21): until it does, the volume is frozen. It is tried again after each grace window, and as soon as there
-//! is another member; if it fails then, it leaves.
+//! is another member; if it fails then, it leaves. A member that merely has no space is [`crate::space`]'s to judge.
 
 use std::sync::Arc;
 
@@ -66,6 +66,8 @@ pub(crate) struct LegMeta {
     pub(crate) room: Room,
     /// The instance that its superblock named when it was read.
     instance: String,
+    /// Set from a write that failed for lack of space until all writes have succeeded: when they are tried again.
+    full: Option<Nanos>,
 }
 
 impl LegMeta {
@@ -78,6 +80,7 @@ impl LegMeta {
             stamps: LegStamps::new(geometry),
             room: Room::Unasked,
             instance: String::new(),
+            full: None,
         }
     }
 
@@ -92,6 +95,20 @@ impl LegMeta {
 
     pub(crate) fn broken_until(&self) -> Option<Nanos> {
         if let Stage::Broken(until) = self.stage { Some(until) } else { None }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.full.is_some()
+    }
+
+    /// Its latest write failed for lack of space, and the next attempt is not due yet.
+    pub(crate) fn is_paused(&self, now: Nanos) -> bool {
+        self.full.is_some_and(|at| at > now)
+    }
+
+    /// Every write that was sent to it has succeeded.
+    pub(crate) fn is_current(&self) -> bool {
+        self.is_synced() && self.is_quiet()
     }
 
     /// No write is in flight: a late answer would be taken for that of a later one.
@@ -123,6 +140,8 @@ pub(crate) struct MetaState {
     pub(crate) reverted: bool,
     /// The same of members that have left the record.
     pub(crate) outdated: bool,
+    /// A member that may not leave has no space for its meta area.
+    pub(crate) blocked: bool,
     /// Meta writes sent.
     pub(crate) writes: u64,
     /// What the read under way returned.
@@ -131,7 +150,17 @@ pub(crate) struct MetaState {
 
 impl MetaState {
     pub(crate) fn new((reverted, outdated): (bool, bool)) -> Self {
-        Self { version: 1, carried: false, pump: true, closing: false, reverted, outdated, writes: 0, read: None }
+        Self {
+            version: 1,
+            carried: false,
+            pump: true,
+            closing: false,
+            reverted,
+            outdated,
+            blocked: false,
+            writes: 0,
+            read: None,
+        }
     }
 
     /// What the read that is being taken returned.
@@ -202,7 +231,15 @@ impl Core {
 
     /// Ends of the pauses of meta areas that failed.
     pub(crate) fn broken(&self) -> impl Iterator<Item = Nanos> {
-        self.legs.iter().filter(is_staying).filter_map(|l| l.meta.as_deref()).filter_map(LegMeta::broken_until)
+        let areas = self.legs.iter().filter(is_staying).filter_map(|l| l.meta.as_deref());
+        areas.filter_map(|m| m.broken_until().or(m.full))
+    }
+
+    /// Tries full meta areas again at once: space that has returned since the last attempt allows a clean close.
+    pub(crate) fn retry_full_meta(&mut self) {
+        for meta in self.legs.iter_mut().filter_map(|l| l.meta.as_deref_mut()) {
+            self.meta.pump |= meta.full.take().is_some();
+        }
     }
 
     /// Tries meta areas again whose pause is over, or whose member may leave by now.
@@ -218,6 +255,7 @@ impl Core {
                 meta.forget();
                 self.meta.pump = true;
             }
+            self.meta.pump |= leg.meta.as_deref().is_some_and(|m| m.is_full() && !m.is_paused(now));
         }
     }
 
@@ -235,7 +273,9 @@ impl Core {
 
     /// Every leg that counts has had the bits once since it is here.
     pub(crate) fn bits_are_everywhere(&self) -> bool {
-        self.expected.iter().filter_map(|id| self.legs.get(id)).filter_map(usable).all(LegMeta::has_bits)
+        let alone = self.expected.len() == 1;
+        let areas = self.expected.iter().filter_map(|id| self.legs.get(id)).filter_map(usable);
+        areas.filter(|m| !(alone && m.is_full())).all(LegMeta::has_bits)
     }
 
     /// Rule 9: a joiner has bits, stamps and superblock; later ones wait for it, as its answer is expected.
@@ -273,7 +313,8 @@ impl Core {
     }
 
     fn pump_leg_meta(&mut self, id: LegId, encoded: &mut Option<(u32, u32, Arc<[u8]>)>, out: &mut Vec<Action>) {
-        let Some(meta) = self.meta_of(id) else { return };
+        let now = self.now;
+        let Some(meta) = self.meta_of(id).filter(|m| !m.is_paused(now)) else { return };
         match meta.stage {
             Stage::Unread => {
                 meta.stage = Stage::Reading;
@@ -287,6 +328,9 @@ impl Core {
                     self.send_bits(id, first, count, encoded, out);
                 }
                 self.send_superblock(id, out);
+                if let Some(meta) = self.meta_of(id).filter(|m| m.is_quiet()) {
+                    meta.full = None;
+                }
             }
             Stage::Reading | Stage::Broken(_) => {}
         }
@@ -482,10 +526,15 @@ impl Core {
     }
 
     pub(crate) fn meta_failed(&mut self, id: LegId, error: LegError, why: Option<MetaError>, out: &mut Vec<Action>) {
-        if why.is_some() || !self.eject_or_drop(id, DropReason::MetaFailed(error)) {
-            let until = self.now.saturating_add(self.options.grace_ns);
+        let retry_at = self.now.saturating_add(self.options.grace_ns);
+        let member = self.legs.get_mut(id).filter(|l| l.role == Role::Member && error == LegError::NoSpace);
+        if let Some(meta) = member.and_then(|l| l.meta.as_deref_mut()) {
+            if meta.full.replace(retry_at).is_none() {
+                out.push(Action::Event(Event::MetaFull { leg: id }));
+            }
+        } else if why.is_some() || !self.eject_or_drop(id, DropReason::MetaFailed(error)) {
             if let Some(meta) = self.meta_of(id) {
-                meta.stage = Stage::Broken(until);
+                meta.stage = Stage::Broken(retry_at);
             }
             out.push(Action::Event(Event::MetaFailed { leg: id, error, why }));
         }

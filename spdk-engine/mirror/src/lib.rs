@@ -45,9 +45,10 @@
 //!   all members are lost, nobody leaves (rule 12: the engine is the suspect). When most but not all are lost, the
 //!   longer window counts: an engine that still reaches the arbiter must in the end be able to go on with the rest.
 //! - *A write fails on some members* (media): they leave by a swap and the write is acknowledged after it. *It fails
-//!   on all, or any member has no space*: the host gets the error, after the range was read from one member and
+//!   on all*: the host gets the error, after the range was read from one member and
 //!   written to all others, so that later reads are stable whichever member serves them. The lock is held meanwhile.
-//!   A member that cannot take that either leaves. Lack of space alone ejects nobody.
+//!   A member that cannot take that either leaves.
+//! - *A member has no space*: it leaves if enough others have the write; otherwise the write fails as above ([`space`]).
 //! - *A read fails*: another member is asked; the host gets the error when none can deliver.
 //! - *A swap's outcome is unknown*: acknowledgements that depend on it wait; the same swap is sent until settled.
 //! - *A replica says "fenced"*, or the arbiter shows another epoch, instance or lineage: [`Action::Stopped`].
@@ -90,6 +91,7 @@ mod repair;
 mod revert;
 mod scrub;
 mod snapshot;
+mod space;
 mod stamps;
 mod status;
 mod straggler;
@@ -221,6 +223,12 @@ pub enum PlantedBug {
     Rule19PromotesAnyHead,
     /// Hosts are answered after a revert before every member carries it.
     Rule21ReadsBeforeCarried,
+    /// A full replica leaves the in-sync set however few others took the write.
+    Rule27LeavesTooFew,
+    /// One full replica fails the write however many others took it.
+    Rule27NeverLeaves,
+    /// A write fails for lack of space, and its range is left different on the replicas.
+    Rule27NotResynchronized,
     /// The bit of a region clears before its page of checksums is durable.
     SumsClearedBeforeSaved,
     /// A page of checksums counts although its region was changed since.

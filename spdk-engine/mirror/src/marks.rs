@@ -48,6 +48,12 @@ impl Marks {
         self.round.is_none()
     }
 
+    /// The commands that wait for bits are about to be failed.
+    pub(crate) fn forget_waiting(&mut self) {
+        self.room.clear();
+        self.marked.clear();
+    }
+
     /// No round, and no command waits for bits.
     pub(crate) fn is_quiet(&self) -> bool {
         self.round.is_none() && self.room.is_empty() && self.marked.is_empty()

@@ -1,6 +1,6 @@
 //! Making a range equal again after a write that the host is told failed (consistency of reads, rule 18's idea).
 //!
-//! *What it is.* When a write fails on every member, or any member has no space, the host gets the error. Until then
+//! *What it is.* When a write fails on every member, or on too many for lack of space (rule 27), the host gets the error. Until then
 //! the members may differ in that range: some have the new data, some the old, some a part. Reads from one member
 //! and then from another would flip. So, with the write's range still locked: read the range from one member, write
 //! it to all other legs, window by window, then answer. The source is preferably a member that *failed* the write:
@@ -12,8 +12,8 @@
 //! leg that acknowledgements need has the range, so a leg that failed the repair has left by a swap before.
 //!
 //! *When things fail.* Source unreadable: another member, from the start of the range. None readable: all members
-//! but one leave, so that what is left is the same for every reader. A member that has no room for the range becomes the
-//! source, so that of several full disks none is taken for a broken one. A leg that cannot take the range leaves.
+//! but one leave, so that what is left is the same for every reader. A member that has no room for a window becomes its
+//! source, having taken the blocks that it could; so each block ends up with the content of a member that cannot change it. A leg that cannot take the range leaves.
 
 use std::collections::VecDeque;
 
@@ -41,6 +41,8 @@ struct Active {
     done: LegMask,
     /// Members that had no room for what the source holds.
     full: LegMask,
+    /// Members that have been the source of this window.
+    sources: LegMask,
     /// Legs that were on their way out and did not get a part of what is equal.
     skipped: LegMask,
 }
@@ -81,6 +83,7 @@ impl Repairs {
             active.sent.remove(leg);
             active.done.remove(leg);
             active.full.remove(leg);
+            active.sources.remove(leg);
             active.skipped.remove(leg);
         }
         self.queue.iter_mut().for_each(|q| q.without.remove(leg));
@@ -195,9 +198,9 @@ impl Core {
             && let Some(leg) = active.full.iter().next()
         {
             // What a full member holds takes no room there, and less elsewhere than what did not fit.
-            let mut tried = active.tried;
-            tried.insert(active.source);
-            self.repairs.active = Some(fresh(active.slot, leg, tried));
+            let Active { offset, skipped, .. } = active;
+            let sources = active.sources.or(LegMask::of(active.source));
+            self.repairs.active = Some(Active { offset, skipped, sources, ..fresh(active.slot, leg, active.tried) });
             return true;
         }
         let targets = self.repair_targets(active.source);
@@ -300,7 +303,7 @@ impl Core {
 
 impl Core {
     fn may_be_source(&self, active: Active, leg: LegId) -> bool {
-        !active.tried.contains(leg) && self.legs.get(leg).is_some_and(|l| stays(l) && !l.unequal)
+        !active.tried.or(active.sources).contains(leg) && self.legs.get(leg).is_some_and(|l| stays(l) && !l.unequal)
     }
 }
 
@@ -311,5 +314,16 @@ fn stays(leg: &Leg) -> bool {
 
 fn fresh(slot: u32, source: LegId, tried: LegMask) -> Active {
     let none = LegMask::EMPTY;
-    Active { slot, stage: Stage::Read, source, offset: 0, tried, sent: none, done: none, full: none, skipped: none }
+    Active {
+        slot,
+        stage: Stage::Read,
+        source,
+        offset: 0,
+        tried,
+        sent: none,
+        done: none,
+        full: none,
+        sources: none,
+        skipped: none,
+    }
 }

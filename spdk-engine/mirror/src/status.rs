@@ -26,6 +26,8 @@ pub struct Status {
     pub held_reads: usize,
     /// Hosts that were attached before it was opened have to detach (rule 1).
     pub hosts_must_detach: bool,
+    /// How many replicas the volume should have, if the runner has reported it.
+    pub replica_count: Option<u32>,
     /// Rebuilds under way.
     pub rebuilds: Vec<Rebuild>,
     /// What rebuilds came to in this engine's time.
@@ -150,6 +152,7 @@ impl Core {
             equalising: self.barrier.is_some(),
             held_reads: self.lease.held,
             hosts_must_detach: self.hosts_must_detach,
+            replica_count: self.replica_count,
             rebuilds: self.legs.iter().filter(|l| l.is_mirrored_joiner() || l.unequal).map(rebuild).collect(),
             healed: self.copies.healed,
             lost: self.legs.iter().filter(|l| !l.is_up() && l.role != Role::Dropped).map(|l| l.id).collect(),

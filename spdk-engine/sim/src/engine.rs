@@ -21,6 +21,7 @@ use crate::model_bug::ModelBug;
 use crate::revert::{Preparing, Serve};
 use crate::rot::sums;
 use crate::snapshot::Taking;
+use crate::space::Evidence;
 use crate::suspicion::Losses;
 use crate::world::{
     ConnId, ENGINES, EngineRef, Event, HostConn, REGION_BLOCKS, REPLICAS, ToArbiter, ToEngine, ToReplica, World, name,
@@ -122,6 +123,7 @@ pub(crate) struct Process {
     alone: bool,
     pub(crate) losses: Losses,
     pub(crate) told: Told,
+    pub(crate) space: Evidence,
     reading: bool,
     /// The members' superblocks were seen to carry the record of this number (rule 6).
     pub(crate) carried: Option<ConfigNumber>,
@@ -239,6 +241,7 @@ impl World {
             alone: false,
             losses: Losses::default(),
             told: Told::default(),
+            space: Evidence::default(),
             reading: false,
             carried: None,
             keeps_bits: false,
@@ -348,6 +351,7 @@ impl World {
             ToEngine::Remove { replica } => {
                 if let Some(leg) = self.process(to).and_then(|p| p.leg_of(replica)) {
                     self.removal_asked(to, replica);
+                    self.allow_departure(to, replica);
                     self.feed_core(to, Input::RemoveLeg { leg });
                 }
             }
@@ -553,7 +557,7 @@ impl World {
             self.check_size(me, &config);
         }
         self.snapshot_after_open();
-        self.feed_core(me, Input::Tick);
+        self.feed_core(me, Input::ReplicaCount { count: self.requested_replicas() });
         let now = self.now;
         for leg in legs {
             if !leg.up {
@@ -693,6 +697,7 @@ impl World {
         process.forget_told(leg);
         process.io.retain(|_, flight| flight.leg != leg);
         process.losses.lost(replica, now);
+        process.space.lost(replica);
         match process.job {
             Job::Serving(_) => {
                 self.feed_core(me, Input::LegLost { leg, announced: false });
@@ -724,6 +729,7 @@ impl World {
         if result.is_err() {
             process.forget_told(leg);
         }
+        process.note_response(leg, payload, result.as_ref().err().copied());
         match result {
             Ok(data) if !data.is_empty() && payload != Payload::Probe => {
                 match payload {
@@ -798,6 +804,7 @@ impl World {
     }
 
     pub(crate) fn feed_core(&mut self, me: EngineRef, input: Input) {
+        self.weigh_evidence(me);
         let now = self.clock(me.node);
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &mut process.job else { return };
@@ -815,6 +822,7 @@ impl World {
             Action::SumIo { leg, io, lba, blocks } => self.sum_io(me, (leg, io), (lba, blocks)),
             Action::MetaIo { leg, io, op } => self.meta_io(me, leg, Some(io), op),
             Action::HostDone { id, result } => {
+                self.check_completion(me, id, result);
                 let data = self.process(me).and_then(|p| p.host_data.remove(&id));
                 let mut data = data.filter(|_| result.is_ok());
                 self.check_answer(me, id, &mut data);
@@ -842,6 +850,7 @@ impl World {
                 self.trace(|| format!("{me:?} drops {leg:?}: {reason:?}"));
                 if let Some(replica) = self.process(me).and_then(|p| p.legs.get(&leg)).map(|l| l.replica) {
                     self.leg_left(me, replica, reason);
+                    self.check_departure(me, replica, reason);
                 }
                 self.drop_leg(me, leg);
             }
@@ -857,6 +866,7 @@ impl World {
                         self.outcome.joins += 1;
                         self.joined(me, leg);
                     }
+                    CoreEvent::Frozen => self.process(me).into_iter().for_each(|process| process.space.frozen()),
                     CoreEvent::LegLost { .. } => self.outcome.leaves += 1,
                     CoreEvent::ReadFailed { leg, lba, blocks, error: LegError::Corrupt } => {
                         self.refused(me, leg, lba, blocks)
@@ -955,7 +965,11 @@ impl World {
         if let (true, Payload::Copy(slot)) = (op.changes_blocks(), payload) {
             self.check_delta(me, leg, slot, range);
         }
-        self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op, lba, data });
+        if let (true, Payload::Host(id)) = (op.changes_blocks(), payload) {
+            self.change_sent(me, id);
+        }
+        let is_copy = matches!(payload, Payload::Copy(_));
+        self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy });
     }
 
     /// Engines other than the active one that still believe they serve.

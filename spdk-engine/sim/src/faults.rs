@@ -62,8 +62,15 @@ pub enum FaultKind {
     WriteErrors(usize),
     /// A disk cannot read.
     ReadErrors(usize),
-    /// A disk is full.
+    /// A disk fails every change of data for lack of space, after doing a random part of it.
     Full(usize),
+    /// Disks cannot allocate space; see [`crate::space`].
+    OutOfSpace {
+        /// One bit for each replica.
+        replicas: usize,
+        /// Whether overwriting needs space too.
+        copy_on_write: bool,
+    },
     /// The manager does nothing for a while.
     ManagerAway,
     /// An operator removes a member.

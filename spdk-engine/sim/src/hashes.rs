@@ -97,7 +97,11 @@ impl World {
             return self.post(MS / 10, Event::Engine { to: me, body });
         }
         let data = vec![0; blocks as usize];
-        self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op: Op::Read, lba, data });
+        self.send_replica(
+            me,
+            state.replica,
+            ToReplica::Io { conn, epoch, io, leg, op: Op::Read, lba, data, is_copy: false },
+        );
     }
 
     /// A replica has answered what it was asked: from which block on, and when.

@@ -26,6 +26,7 @@
 //! - A snapshot that the record names is the same on all members, and a moment of the history (rule 19).
 //! - After a revert hosts find exactly the snapshot, and no replica that missed it contributes anything older ([`revert`]).
 //! - A size that hosts were shown is in the record, on every member, and never taken back (rule 20).
+//! - A full replica leaves the in-sync set if, and only if, enough others took the write (rule 27, [`space`]).
 //!
 //! - Nothing is read from a block that has rotten while the engine knows its checksum, and nothing right is refused
 //!   ([`rot`]).
@@ -56,6 +57,7 @@ mod rng;
 mod rot;
 mod shrink;
 mod snapshot;
+mod space;
 mod suspicion;
 mod world;
 

@@ -128,8 +128,10 @@ impl World {
         let result = self.replicas[r].execute_meta(op, self.now, &mut self.rng);
         let after = self.replicas[r].bits(&geometry);
         self.note_dirty(&after);
-        if result.is_err() {
-            self.note_meta_failed(r);
+        match result {
+            Ok(_) => {}
+            Err(LegError::NoSpace) => self.note_rejected_metadata(io.from, r),
+            Err(_) => self.note_meta_failed(r),
         }
         let reads = matches!(op, MetaOp::Read { .. });
         self.trace(|| {

@@ -15,7 +15,8 @@ use crate::disk::Disk;
 use crate::model_bug::ModelBug;
 use crate::revert::{Serve, SpareHead};
 use crate::rng::Rng;
-use crate::world::{ConnId, EngineRef};
+use crate::space::Shortage;
+use crate::world::{ConnId, EngineRef, layout};
 
 /// I/O that the disk is working on.
 #[derive(Debug, Clone)]
@@ -28,6 +29,8 @@ pub(crate) struct DiskIo {
     pub(crate) op: Op,
     pub(crate) lba: u64,
     pub(crate) data: Vec<u64>,
+    /// It writes from a copy buffer.
+    pub(crate) is_copy: bool,
     /// It is for the meta area; `op`, `lba` and `data` mean nothing then.
     pub(crate) meta: Option<MetaOp>,
 }
@@ -80,6 +83,7 @@ pub(crate) struct Replica {
     pub(crate) write_errors_until: u64,
     pub(crate) read_errors_until: u64,
     pub(crate) full_until: u64,
+    pub(crate) shortage: Shortage,
 }
 
 /// Answer to a request for a session or a promote.
@@ -114,6 +118,7 @@ impl Replica {
             write_errors_until: 0,
             read_errors_until: 0,
             full_until: 0,
+            shortage: Shortage::default(),
         }
     }
 
@@ -159,10 +164,28 @@ impl Replica {
                 };
                 // A write that fails may have been done in part.
                 let durable = io.op == Op::Write { fua: true };
+                if error.is_none() && (from..to).any(|at| self.shortage.rejects(now, at)) {
+                    return self.store_what_fits(io, now, durable, rng).map(|()| Vec::new());
+                }
                 self.store(from, &io.data, error.is_some() || (hints && io.op == Op::Unmap), durable, rng);
                 error.map_or(Ok(Vec::new()), Err)
             }
         }
+    }
+
+    /// A host's change ends at some point; a copy writes every block that it can, and needs no space for equal ones.
+    fn store_what_fits(&mut self, io: &DiskIo, now: u64, durable: bool, rng: &mut Rng) -> Result<(), LegError> {
+        let mut result = Ok(());
+        for (at, value) in (io.lba as usize..).zip(&io.data) {
+            if !self.shortage.rejects(now, at) {
+                if io.is_copy || rng.permille(500) {
+                    self.media.write(at, *value, durable);
+                }
+            } else if !io.is_copy || self.media.blocks()[at] != *value {
+                result = Err(LegError::NoSpace);
+            }
+        }
+        result
     }
 
     /// Its newest superblock.
@@ -222,6 +245,10 @@ impl Replica {
                 let from = usize::try_from(*block).unwrap_or(usize::MAX).saturating_mul(META_BLOCK_BYTES);
                 let bytes = self.meta.get(from..from + *blocks as usize * META_BLOCK_BYTES);
                 bytes.map(Arc::from).ok_or(LegError::Other)
+            }
+            // Pages of checksums lie behind the rest, and are optional.
+            MetaOp::Write { block, .. } if self.shortage.rejects_metadata(now) && *block < layout().blocks() => {
+                Err(LegError::NoSpace)
             }
             MetaOp::Write { block, data } => {
                 let fails = now < self.write_errors_until;

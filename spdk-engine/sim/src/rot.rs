@@ -183,7 +183,11 @@ impl World {
         let (payload, changes) = (Payload::Probe, (0, 0));
         process.io.insert(io, Flight { leg, payload, sent: now, hashes: None, sums: Some(lba), changes });
         let data = vec![0; blocks as usize];
-        self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op: Op::Read, lba, data });
+        self.send_replica(
+            me,
+            state.replica,
+            ToReplica::Io { conn, epoch, io, leg, op: Op::Read, lba, data, is_copy: false },
+        );
     }
 
     /// A replica has answered that. What nobody knows the checksum of is well again: else it would be learned.

@@ -133,6 +133,10 @@ pub struct Outcome {
     pub rotten: u32,
     /// Reads of legs that were refused for their checksum.
     pub refused: u32,
+    /// Changes that failed for lack of space.
+    pub capacity_exceeded: u32,
+    /// Replicas that left the in-sync set for lack of space.
+    pub left_for_space: u32,
     /// Events handled.
     pub events: u64,
 }
@@ -172,6 +176,7 @@ pub(crate) enum ToReplica {
         op: Op,
         lba: u64,
         data: Vec<u64>,
+        is_copy: bool,
     },
     /// I/O on the meta area; `io` is `None` for the opener.
     Meta {
@@ -473,10 +478,10 @@ impl World {
         // Faults have a source of their own, so that a run with some of them left out differs in nothing else.
         let mut fault_rng = Rng::new(scenario.seed.rotate_left(32) ^ 0x5eed);
         let count = fault_rng.index(14);
-        let faults = scenario
-            .faults
-            .clone()
-            .unwrap_or_else(|| draw(&mut fault_rng, count, scenario.until_ns, (ENGINES, REPLICAS, CLIENTS)));
+        let faults = scenario.faults.clone().unwrap_or_else(|| {
+            let others = draw(&mut fault_rng, count, scenario.until_ns, (ENGINES, REPLICAS, CLIENTS));
+            [others, crate::space::draw(scenario.seed, scenario.until_ns)].concat()
+        });
         let clients = (0..CLIENTS).map(|_| Client::default()).collect();
         let mut world = Self {
             now: 0,
@@ -677,13 +682,13 @@ impl World {
                     }
                 }
             }
-            ToReplica::Io { conn, epoch, io, leg, op, lba, data } => {
+            ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy } => {
                 if self.replicas[r].session.map(|s| s.0) != Some(conn) {
                     let error = if epoch < self.replicas[r].epoch { LegError::Fenced } else { LegError::Gone };
                     self.send_engine(from, r, ToEngine::IoReply { conn, leg, io, result: Err(error) });
                     return;
                 }
-                self.start_disk(r, DiskIo { key: 0, conn, from, io, leg, op, lba, data, meta: None });
+                self.start_disk(r, DiskIo { key: 0, conn, from, io, leg, op, lba, data, is_copy, meta: None });
             }
             ToReplica::Meta { conn, epoch, io, leg, op } => {
                 let reads = matches!(op, MetaOp::Read { .. });
@@ -694,7 +699,10 @@ impl World {
                 }
                 let io = io.unwrap_or(OPENER_IO);
                 let data = Vec::new();
-                self.start_disk(r, DiskIo { key: 0, conn, from, io, leg, op: Op::Read, lba: 0, data, meta: Some(op) });
+                self.start_disk(
+                    r,
+                    DiskIo { key: 0, conn, from, io, leg, op: Op::Read, lba: 0, data, is_copy: false, meta: Some(op) },
+                );
             }
             ToReplica::Snapshot { id, epoch, instance } => self.take_snapshot(r, from, id, (epoch, instance)),
             ToReplica::Prepare { head, epoch, instance } => self.prepare_head(r, from, &head, (epoch, instance)),
@@ -779,6 +787,9 @@ impl World {
             self.replicas[r].unflushed.extend(first..=last);
         }
         let result = self.replicas[r].execute(&io, self.now, self.scenario.model_bug, &mut self.rng);
+        if io.is_copy && result == Err(LegError::NoSpace) {
+            self.note_rejected_copy(r, &io);
+        }
         self.trace(|| {
             format!("r{r} {:?} {}+{} of {:?}: {result:?} {:?}", io.op, io.lba, io.data.len(), io.from, io.data)
         });
@@ -864,6 +875,7 @@ impl World {
             FaultKind::WriteErrors(r) => self.replicas[r].write_errors_until = until,
             FaultKind::ReadErrors(r) => self.replicas[r].read_errors_until = until,
             FaultKind::Full(r) => self.replicas[r].full_until = until,
+            FaultKind::OutOfSpace { replicas, copy_on_write } => self.run_out_of_space(replicas, copy_on_write, until),
             FaultKind::Delete(r) => {
                 if let Some(active) = self.manager.active {
                     self.post(0, Event::Engine { to: active, body: ToEngine::Remove { replica: r } });
@@ -941,6 +953,7 @@ impl World {
             replica.write_errors_until = 0;
             replica.read_errors_until = 0;
             replica.full_until = 0;
+            replica.shortage.until = 0;
         }
         // What hung on a disk is executed now.
         let hung: Vec<(usize, u64)> =

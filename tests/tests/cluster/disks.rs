@@ -2,7 +2,7 @@
 //! and by the Node object.
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -12,32 +12,15 @@ use blobstore_format::ReadAt;
 use blobstore_golden::{Case, Class};
 use e2e::cluster::LocalCluster;
 use e2e::disk_image;
+use e2e::disks::{MIB, connect, fill, mebibyte, show, until, until_status};
 use e2e::engine::Engine;
 use e2e::kubectl::Kubectl;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-/// A disk's object, as `addax disk show` has it.
-fn show(cluster: &LocalCluster, node: &str, disk: &str) -> Value {
-    cluster.json(&["disk", "show", node, disk]).unwrap()[0].take()
-}
-
 fn condition<'a>(disk: &'a Value, type_: &str) -> &'a Value {
     let conditions = disk["status"]["conditions"].as_array().unwrap();
     conditions.iter().find(|condition| condition["type"] == type_).unwrap()
-}
-
-/// Waits until the disk is ready with the word as the reason.
-fn until(cluster: &LocalCluster, node: &str, disk: &str, reason: &str) -> Value {
-    let end = Instant::now() + Duration::from_secs(60);
-    loop {
-        let found = show(cluster, node, disk);
-        if found["status"]["conditions"].is_array() && condition(&found, "Ready")["reason"] == reason {
-            return found;
-        }
-        assert!(Instant::now() < end, "{node}/{disk} is never {reason}: {found:#}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 /// What a verb says when it is refused.
@@ -162,25 +145,54 @@ fn never_formatted(cluster: &LocalCluster, path: &Path) {
 }
 
 #[test]
-fn another_disk_in_its_place_is_told_and_not_touched() {
-    let cluster = LocalCluster::up(1).unwrap();
+fn rule_26_mishaps_with_a_disk_file_are_noticed() {
+    let cluster = LocalCluster::up_with(1, &["--disk-size", "256MiB"]).unwrap();
     cluster.cli(&["volume", "create", "kept", "--size", "64MiB", "--replicas", "1"]).unwrap();
+    assert_eq!(fill(&mut connect(&cluster, "kept"), 0..3, 7), None);
+    cluster.cli(&["volume", "detach", "kept"]).unwrap();
     let (disk, kept) = (cluster.disk_file("node-1"), cluster.dir().join("kept"));
-    let uuid = show(&cluster, "node-1", "disk-1")["status"]["diskUUID"].as_str().unwrap().to_owned();
+    let kill = |pids: &[_]| LocalCluster::signal(pids, Signal::SIGKILL).unwrap();
+    let set_len = |bytes| File::options().write(true).open(&disk).unwrap().set_len(bytes).unwrap();
+
+    // Enlarged beyond the limit of its metadata, and to a partial block. Three clusters of data and one of metadata are used.
+    set_len(33 << 30 | 1);
+    let grown = until_status(&cluster, "node-1", "disk-1", |status| {
+        status["storageMaximum"].as_u64().is_some_and(|size| size > 31 << 30) && status["storageUsed"] == 4 << 20
+    });
+    assert_eq!(condition(&grown, "GrowthBlocked")["status"], "True");
+
+    // The path is lost. The agent, and then the data plane, restart while only the other one has the file open.
     fs::rename(&disk, &kept).unwrap();
-    LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
-    let gone = until(&cluster, "node-1", "disk-1", "DeviceMissing");
-    assert_eq!((&gone["status"]["diskUUID"], replicas(&gone)), (&Value::from(uuid.as_str()), 1));
-
+    until(&cluster, "node-1", "disk-1", "DeviceUnlinked");
+    kill(&cluster.processes_of_role("node-1", "agent"));
     file(&disk, 256, &[]);
-    until(&cluster, "node-1", "disk-1", "DiskChanged");
-    let mut bytes = Vec::new();
-    File::open(&disk).unwrap().read_to_end(&mut bytes).unwrap();
-    assert!(bytes.iter().all(|byte| *byte == 0), "the other disk was written to");
-
+    while !cluster.processes_of_role("node-1", "agent").is_empty() {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    cluster.start_node("node-1").unwrap();
+    until(&cluster, "node-1", "disk-1", "DeviceReplaced");
+    kill(&[cluster.engine("node-1").unwrap()]);
+    assert!(connect(&cluster, "kept").read(2 * MIB, MIB).unwrap() == mebibyte(7));
+    cluster.cli(&["volume", "detach", "kept"]).unwrap();
+    assert!(fs::read(&disk).unwrap().iter().all(|byte| *byte == 0), "the other file was written to");
     fs::rename(&kept, &disk).unwrap();
-    assert_eq!(until(&cluster, "node-1", "disk-1", "Ready")["status"]["diskUUID"], uuid.as_str());
-    cluster.attach("kept", "node-1", 60).unwrap();
+    until(&cluster, "node-1", "disk-1", "Ready");
+
+    // Truncated. The lost part does not come back with the size.
+    set_len(128 << 20);
+    until(&cluster, "node-1", "disk-1", "DeviceOverwritten");
+    set_len(33 << 30);
+    kill(&[cluster.engine("node-1").unwrap()]);
+    assert!(
+        !cluster
+            .command(&["volume", "attach", "kept", "--node", "node-1", "--timeout", "3"])
+            .unwrap()
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    until(&cluster, "node-1", "disk-1", "DeviceOverwritten");
 }
 
 /// Images that SPDK wrote, as files.
@@ -315,42 +327,33 @@ fn the_node_object_does_what_the_verbs_do() {
     run(patch("null".to_owned()));
 }
 
-/// A full disk is an error of the writer, not of the replica, and of nobody else.
+/// The first full replica of three leaves without an error. The next one may not, so writes fail until there is space.
 #[test]
-fn a_full_disk_fails_writes_and_no_replica() {
-    let cluster = LocalCluster::up_with(2, &["--disk-size", "192MiB"]).unwrap();
-    let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
-    for (setting, value) in
-        [("storage-over-provisioning-percentage", "400"), ("storage-minimal-available-percentage", "0")]
-    {
-        let value = format!(r#"{{"spec":{{"value":"{value}"}}}}"#);
-        kubectl.run(&["patch", "setting.addax.io", setting, "--type=merge", "-p", &value], "").unwrap();
-    }
-    for name in ["big", "small"] {
-        cluster.cli(&["volume", "create", name, "--size", "128MiB", "--replicas", "2"]).unwrap();
-    }
-    let logs = tempfile::tempdir().unwrap();
-    let [big_log, small_log] = ["big", "small"].map(|name| logs.path().join(name));
-    let (big, small) = (cluster.attach("big", "node-1", 60).unwrap(), cluster.attach("small", "node-2", 60).unwrap());
-    let fill = |size: &str| ["--phase", "write", "--rw", "write", "--bs", "64k", "--size", size].map(str::to_owned);
-    let write = |target: &e2e::cluster::Target, log: &Path, args: &[String]| {
-        let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        target.verify(log, &args).unwrap().finish().unwrap()
-    };
-    let small_done = write(&small, &small_log, &fill("64M"));
-    assert_eq!(small_done.code, Some(0), "{small_done:#?}");
-    let full = write(&big, &big_log, &[&fill("128M")[..], &["--max-errors".to_owned(), "64".to_owned()]].concat());
-    assert!(full.report["write"]["errors"].as_u64() > Some(0), "{full:#?}");
-    for name in ["big", "small"] {
-        let found = cluster.wait_healthy(name, 2).unwrap();
-        assert_eq!(found["status"]["config"]["configNumber"], 1, "a copy was taken for failed: {found:#}");
-    }
-    // What has its clusters goes on, and the rest does once there is room.
-    small.check(&small_log, &[]).unwrap();
-    let small_again = write(&small, &small_log, &fill("64M"));
-    assert_eq!(small_again.code, Some(0), "{small_again:#?}");
-    cluster.cli(&["volume", "detach", "small"]).unwrap();
-    cluster.cli(&["volume", "rm", "small", "--yes"]).unwrap();
-    let room = write(&big, &logs.path().join("after"), &fill("128M"));
-    assert_eq!((room.code, &room.report["write"]["errors"]), (Some(0), &Value::from(0)), "{room:#?}");
+fn rule_27_full_disks_eject_a_minority_and_then_fail_writes() {
+    let cluster = LocalCluster::up_with(3, &["--disk-size", "64MiB"]).unwrap();
+    cluster.cli(&["setting", "set", "storage-over-provisioning-percentage", "1000"]).unwrap();
+    cluster.cli(&["setting", "set", "storage-minimal-available-percentage", "0"]).unwrap();
+    // The full replica would otherwise join and leave again while the test counts replicas.
+    cluster.cli(&["setting", "set", "concurrent-replica-rebuild-per-node-limit", "0"]).unwrap();
+    cluster.create("big", 56).unwrap();
+    cluster.cli(&["volume", "create", "neighbour", "--size", "32MiB", "--replicas", "1"]).unwrap();
+    assert_eq!(fill(&mut connect(&cluster, "neighbour"), 0..32, 1), None);
+    cluster.cli(&["volume", "detach", "neighbour"]).unwrap();
+    let mut host = connect(&cluster, "big");
+    let in_sync = || cluster.volume("big").unwrap()["status"]["config"]["inSync"].as_array().unwrap().len();
+    assert_eq!(fill(&mut host, 0..20, 1), None);
+    cluster.cli(&["snapshot", "create", "big", "--name", "s"]).unwrap();
+    assert_eq!((fill(&mut host, 4..36, 2), in_sync()), (None, 2));
+    let mirrors = cluster.rpc("node-1", "addax_mirror_get", json!({})).unwrap();
+    assert_eq!(mirrors[0]["departures"][0]["cause"], "out_of_space", "{mirrors:#}");
+
+    let end = fill(&mut host, 36..56, 2).unwrap();
+    // The snapshot holds these blocks, so the resync after the failed write must not rewrite them either.
+    assert_eq!((fill(&mut host, 0..1, 3), in_sync()), (Some(0), 2));
+    assert!(host.read(0, MIB).unwrap() == mebibyte(1) && host.read((end - 1) * MIB, MIB).unwrap() == mebibyte(2));
+    assert_eq!(fill(&mut host, 4..5, 3), None, "allocated clusters can still be written");
+
+    cluster.cli(&["snapshot", "delete", "s", "--yes"]).unwrap();
+    host.deallocate(8 * MIB, 8 * MIB).unwrap();
+    assert_eq!((fill(&mut host, end..end + 8, 4), in_sync()), (None, 2));
 }

@@ -4,6 +4,7 @@
 mod chaos;
 mod crash_table;
 mod delta_blocks;
+mod devices;
 mod fencing;
 mod force_open;
 mod manager_faults;

@@ -55,6 +55,7 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::StartReplica { .. }
         | AgentCall::StartEngine { .. }
         | AgentCall::SetRebuildLimit { .. }
+        | AgentCall::SetReplicaCount { .. }
         | AgentCall::RemoveImage(_)
         | AgentCall::UseImage(_)
         | AgentCall::TrimVolume { .. }
@@ -119,6 +120,7 @@ async fn send(
             checksums,
             write_through,
             encrypted_legs,
+            replica_count,
             own_process,
         } => {
             let (isolated, image) = (own_process.is_some(), own_process.unwrap_or_default());
@@ -136,6 +138,7 @@ async fn send(
                 checksums,
                 write_through,
                 encrypted_legs,
+                replica_count,
                 isolated,
                 image,
             };
@@ -152,6 +155,9 @@ async fn send(
         AgentCall::SetAllowedHosts { volume, allowed_hosts, terms } => {
             let message = pb::SetAllowedHostsRequest { volume, allowed_hosts, terms: Some(with_keys(store, terms)) };
             engine(ask!(EnginesClient.set_allowed_hosts, message))
+        }
+        AgentCall::SetReplicaCount { volume, count } => {
+            engine(ask!(EnginesClient.set_replica_count, pb::SetReplicaCountRequest { volume, count }))
         }
         AgentCall::TrimVolume { volume, id } => {
             engine(ask!(EnginesClient.trim_volume, pb::TrimVolumeRequest { volume, id }))

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use addax_api::access::{Qos, Terms};
+use addax_api::engine::FailureCause;
 use addax_api::integrity::{Damage, DamageOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
 use addax_api::replica::SnapshotProgress;
@@ -89,6 +90,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         engine_instance: engine.engine_instance,
         best_effort: engine.best_effort,
         record_old: engine.record_old,
+        replica_count: engine.replica_count,
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         allowed_hosts: engine.allowed_hosts,
         access: access(engine.terms.unwrap_or_default(), engine.access_problem, engine.path),
@@ -263,8 +265,19 @@ fn member(member: pb::ReplicaMode, now: Timestamp) -> (String, AgentMember) {
         pb::Mode::Lost => MemberMode::Lost,
         pb::Mode::Out | pb::Mode::Unspecified => MemberMode::Out,
     };
+    let cause = match member.cause() {
+        pb::FailureCause::Unspecified => None,
+        pb::FailureCause::OutOfSpace => Some(FailureCause::OutOfSpace),
+        pb::FailureCause::ConnectionLost => Some(FailureCause::ConnectionLost),
+        pb::FailureCause::Unresponsive => Some(FailureCause::Unresponsive),
+        pb::FailureCause::IoError => Some(FailureCause::IoError),
+        pb::FailureCause::DataLost => Some(FailureCause::DataLost),
+        pb::FailureCause::NoSource => Some(FailureCause::NoSource),
+        pb::FailureCause::OperationMissed => Some(FailureCause::OperationMissed),
+    };
     let seen = AgentMember {
         mode,
+        cause,
         copied_bytes: member.copied_bytes,
         total_bytes: member.total_bytes,
         message: member.message,

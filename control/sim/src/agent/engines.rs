@@ -71,7 +71,13 @@ impl Agent {
                 _ => pb::Mode::Out,
             };
             self.fleet.change_replica(&replica, |replica| replica.fresh &= mode == pb::Mode::Out);
-            pb::ReplicaMode { replica, mode: mode.into(), copied_bytes: 1, total_bytes: 2, message: String::new() }
+            pb::ReplicaMode {
+                replica,
+                mode: mode.into(),
+                copied_bytes: 1,
+                total_bytes: 2,
+                ..pb::ReplicaMode::default()
+            }
         };
         names.into_iter().map(member).collect()
     }

@@ -104,6 +104,7 @@ service! {
         trim_volume(TrimVolumeRequest) -> Engine;
     } not modelled {
         get_engine(GetEngineRequest) -> Engine;
+        set_replica_count(SetReplicaCountRequest) -> Engine;
         list_engines(ListEnginesRequest) -> ListEnginesResponse;
         delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse;
     }

@@ -74,6 +74,15 @@ impl Node {
         self.status.send_replace(status);
     }
 
+    /// Another agent and another data plane.
+    async fn reboot(self) -> Self {
+        self.shutdown.cancel();
+        self.restart().await;
+        let (hub, shutdown) = (Hub::default(), CancellationToken::new());
+        let disks = open(self.dir.path(), self.status.subscribe(), &hub, &shutdown);
+        Self { shutdown, disks, hub, ..self }
+    }
+
     /// The same data plane over another connection, which makes the owners look.
     async fn reconnect(&self) {
         let plane = self.plane.lock().unwrap().clone();
@@ -221,9 +230,9 @@ async fn another_disk_in_its_place_is_neither_used_nor_formatted() {
         node.until(name, "").await;
     }
     let mine = node.hub.disk("d").unwrap().uuid;
-    // Pulled, and then each other lying in its place: an empty one, and one with an lvstore.
+    // Pulled while the node is down, and then each other lying in its place: an empty one, and one with an lvstore.
     std::fs::rename(node.file("d"), node.file("kept")).unwrap();
-    node.restart().await;
+    let node = node.reboot().await;
     node.until("d", "DeviceMissing").await;
     node.move_store("d", "kept");
     std::fs::File::create(node.file("d")).unwrap().set_len(64 << 20).unwrap();
@@ -241,6 +250,45 @@ async fn another_disk_in_its_place_is_neither_used_nor_formatted() {
     node.move_store("d", "e");
     node.move_store("kept", "d");
     assert_eq!(node.until("d", "").await.uuid, mine);
+}
+
+#[tokio::test]
+async fn rule_26_an_unlinked_disk_is_reported_and_stays_open_through_a_restart_of_the_data_plane() {
+    let node = node().await;
+    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.until("d", "").await;
+    let mut state = node.disks.state("d");
+    let first = opening(&state);
+    std::fs::remove_file(node.file("d")).unwrap();
+    node.reconnect().await;
+    node.until("d", "DeviceUnlinked").await;
+    assert_eq!(opening(&state), first);
+
+    std::fs::write(node.file("d"), "another file").unwrap();
+    node.restart().await;
+    let reopened = |state: &DiskState| matches!(state, DiskState::Ready(ready) if ready.opening != first);
+    tokio::time::timeout(Duration::from_secs(30), state.wait_for(reopened)).await.unwrap().unwrap();
+    node.until("d", "DeviceReplaced").await;
+    let created = node.with_plane(|plane| plane.calls.iter().find(|call| call.0 == "bdev_uring_create").cloned());
+    assert!(created.unwrap().1["filename"].as_str().unwrap().starts_with("/proc/"));
+}
+
+#[tokio::test]
+async fn a_disk_grows_with_its_file_and_reports_the_limit() {
+    let node = node().await;
+    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.until("d", "").await;
+    let enlarge = async |mib: u64| {
+        std::fs::File::options().write(true).open(node.file("d")).unwrap().set_len(mib << 20).unwrap();
+        node.reconnect().await;
+        node.settled().await;
+        node.hub.disk("d").unwrap()
+    };
+    assert_eq!(enlarge(100).await.size_bytes, 100 << 20);
+    let failure = (-32602, "No space left on device".to_owned());
+    node.with_plane(|plane| plane.failing.insert("bdev_lvol_grow_lvstore".to_owned(), failure));
+    let limited = enlarge(200).await;
+    assert!(limited.reason.is_empty() && limited.growth_error.contains("200 MiB"), "{limited:?}");
 }
 
 #[tokio::test]

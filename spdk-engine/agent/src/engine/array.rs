@@ -296,6 +296,8 @@ impl State {
             equalising: false,
             hosts_must_detach: false,
             integrity: None,
+            replica_count: None,
+            departures: Vec::new(),
         }
     }
 }

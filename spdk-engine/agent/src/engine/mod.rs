@@ -317,6 +317,15 @@ impl Engines {
         self.ask(&handle, |reply| Command::SetHosts { hosts, terms, reply }).await
     }
 
+    /// Sets the number of replicas that a volume should have (consistency rule 27).
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub async fn set_replica_count(&self, volume: &str, count: u32) -> Result<pb::Engine, AgentError> {
+        let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
+        self.ask(&handle, |reply| Command::SetReplicaCount { count, reply }).await
+    }
+
     /// Takes a snapshot of a volume on all its replicas in sync.
     ///
     /// # Errors
@@ -468,6 +477,7 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         terms: parse_terms(request.terms)?,
         frontend,
         reservations: request.reservations,
+        replica_count: request.replica_count,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
         leg_keys: Keys::generate(request.encrypted_legs)?,
         image: request.image,

@@ -50,7 +50,7 @@ use super::open::{InVain, OpenFailure, Opened, Progress};
 use super::{EngineContext, Left, RevertRequest, Signals, Wishes};
 use crate::error::AgentError;
 use crate::replica::HeadWish;
-use crate::rpc::{MirrorConfig, MirrorIntegrity, MirrorLeg};
+use crate::rpc::{Departure, MirrorConfig, MirrorIntegrity, MirrorLeg};
 use crate::state::{EngineWish, MemberWish, Terms};
 use crate::supervise::process::ProcessId;
 use crate::supervise::{Plane, PlaneStatus};
@@ -76,6 +76,7 @@ pub(super) enum Command {
     AddReplica { member: MemberWish, reply: Reply<pb::Engine> },
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
     SetHosts { hosts: Vec<String>, terms: Terms, reply: Reply<pb::Engine> },
+    SetReplicaCount { count: u32, reply: Reply<pb::Engine> },
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<Left> },
@@ -114,6 +115,10 @@ struct Open {
     hosts_must_detach: bool,
     /// What the mirror knows of damage.
     integrity: Option<MirrorIntegrity>,
+    /// The replica count that the mirror has; `None` if it takes none.
+    replica_count: Option<u32>,
+    /// Why replicas without a leg left.
+    departures: Vec<Departure>,
     /// Why the frontend is not there yet.
     unexported: Option<String>,
     /// Where a frontend for the node itself is.

@@ -732,6 +732,10 @@ impl Owner {
             (None, None) => {}
         }
         let lvol = client.create_thin_lvol(&disk.store, &name, bytes.div_ceil(CLUSTER_BYTES)).await?;
+        // A volume has to open, close and deallocate on a full disk, and each of these writes metadata (rule 27).
+        if disk.plane.has("addax_lvol_preallocate") {
+            client.addax_lvol_preallocate(&lvol, least).await?;
+        }
         self.save_meta(Some(lvol)).await?;
         self.disks.look(&self.disk);
         Ok(lvol)

@@ -400,7 +400,10 @@ async fn what_was_deleted_while_its_disk_was_away_goes_when_it_is_back() {
     let node = node(false).await;
     node.replicas.start(request(true)).await.unwrap();
     let (path, away) = (node.dir.path().join("disk"), node.dir.path().join("pulled"));
-    std::fs::rename(&path, &away).unwrap();
+    // A pulled device is unreadable through the agent's handle too.
+    std::fs::copy(&path, &away).unwrap();
+    std::fs::File::create(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
     node.plane.state.lock().unwrap().bases.clear();
     node.plane.state.lock().unwrap().bdevs.clear();
     let second = FakePlane::serve(node.dir.path(), false, node.fabric.clone());

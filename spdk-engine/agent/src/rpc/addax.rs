@@ -216,6 +216,23 @@ pub struct MirrorState {
     /// What it knows of damage; `None` of an older engine.
     #[serde(default)]
     pub integrity: Option<MirrorIntegrity>,
+    /// The requested number of replicas as it knows it, 0 if it was not set; `None` of an older engine.
+    #[serde(default)]
+    pub replica_count: Option<u32>,
+    /// Why replicas that have no leg now left.
+    #[serde(default)]
+    pub departures: Vec<Departure>,
+}
+
+/// Why a replica left the in-sync set, or why its rebuild ended.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct Departure {
+    /// The replica.
+    pub replica: String,
+    /// The name of a `FailureCause` of the gRPC interface, in lower case and without prefix.
+    pub cause: String,
+    /// The cause in one sentence.
+    pub message: String,
 }
 
 /// What a mirror knows of its volume's integrity.
@@ -450,6 +467,16 @@ impl Client {
     /// See [`RpcError`].
     pub async fn addax_mirror_hosts_detached(&self, name: &str) -> Result<(), RpcError> {
         self.call("addax_mirror_hosts_detached", json!({"name": name}), CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Sets the number of replicas that the volume should have (consistency rule 27).
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_mirror_set_replica_count(&self, name: &str, count: u32) -> Result<(), RpcError> {
+        self.call("addax_mirror_set_replica_count", json!({"name": name, "count": count}), CALL_DEADLINE)
+            .await
+            .map(drop)
     }
 
     /// Begins to compare all replicas, from a byte on.

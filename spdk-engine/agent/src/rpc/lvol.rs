@@ -307,6 +307,14 @@ impl Client {
         self.call_as("bdev_lvol_create", params, CALL_DEADLINE).await
     }
 
+    /// Allocates the first `bytes` of a new lvol on the medium, as zeroes. Only `addax-engine` can.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_preallocate(&self, lvol: &Uuid, bytes: u64) -> Result<(), RpcError> {
+        self.call("addax_lvol_preallocate", json!({"name": lvol, "bytes": bytes}), SLOW_DEADLINE).await.map(drop)
+    }
+
     /// Makes what an lvol holds a snapshot of that name, and the lvol a clone of it; the snapshot's UUID.
     ///
     /// # Errors

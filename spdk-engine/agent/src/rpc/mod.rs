@@ -19,8 +19,8 @@ mod raid;
 mod spdk;
 
 pub use addax::{
-    Event, EventBatch, LegParams, MirrorConfig, MirrorFound, MirrorIntegrity, MirrorLeg, MirrorOptions, MirrorParams,
-    MirrorPlace, MirrorState, PendingSwap, PlaneInfo,
+    Departure, Event, EventBatch, LegParams, MirrorConfig, MirrorFound, MirrorIntegrity, MirrorLeg, MirrorOptions,
+    MirrorParams, MirrorPlace, MirrorState, PendingSwap, PlaneInfo,
 };
 pub use framing::{Framer, FramingError, VALUE_BYTES_MAX};
 pub use lvol::{CopiedPart, Difference, DifferencePart, Kin, Lvol, Lvstore, NewLvstore};

@@ -279,6 +279,11 @@ impl pb::engines_server::Engines for Services {
         answer(self.engines.set_hosts(request.into_inner()).await)
     }
 
+    async fn set_replica_count(&self, request: Request<pb::SetReplicaCountRequest>) -> Answer<pb::Engine> {
+        let pb::SetReplicaCountRequest { volume, count } = request.into_inner();
+        answer(self.engines.set_replica_count(&volume, count).await)
+    }
+
     async fn create_snapshot(&self, request: Request<pb::CreateSnapshotRequest>) -> Answer<pb::Snapshot> {
         let request = request.into_inner();
         match parse_snapshot(&request.snapshot) {

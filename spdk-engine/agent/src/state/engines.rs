@@ -64,6 +64,9 @@ pub struct EngineWish {
     /// What the volume has chosen.
     #[serde(default)]
     pub options: MirrorOptions,
+    /// The number of replicas that the volume should have; 0 if no manager has reported it.
+    #[serde(default)]
+    pub replica_count: u32,
     /// By which all engines of this attachment and their replicas prove themselves to each other.
     #[serde(default)]
     pub leg_keys: Keys,

@@ -18,6 +18,8 @@
 //! *When things fail.* A leg whose channel does not exist any more answers "gone".
 
 mod calls;
+mod departures;
+mod differences;
 mod expand;
 pub(super) mod hash;
 mod hot;
@@ -117,6 +119,8 @@ struct Leg {
     instance: String,
     next_instance: Option<String>,
     copied: u64,
+    /// Its session was ended because it did not complete I/O.
+    hung: bool,
     /// When progress was last told.
     told: Nanos,
 }
@@ -130,6 +134,8 @@ struct PendingSwap {
 /// What an I/O on a leg is about.
 enum Part {
     Data,
+    /// A write from a copy buffer, with its first block.
+    Copy(BufSlice, u64),
     MetaRead(BufSlice),
     Hashes(BufSlice),
     /// What a scrub asked for, from a block on.
@@ -189,6 +195,8 @@ pub struct Device {
     closing: RefCell<Vec<futures::channel::oneshot::Sender<()>>>,
     /// What was found of damage.
     findings: RefCell<sums::Findings>,
+    /// Why replicas left.
+    departures: RefCell<departures::Departures>,
     /// Calls about snapshots that wait.
     snapshots: RefCell<snapshot::Snapshots>,
     /// The call that makes it larger.
@@ -242,6 +250,7 @@ impl Device {
             dead: Cell::new(false),
             closing: RefCell::default(),
             findings: RefCell::default(),
+            departures: RefCell::default(),
             snapshots: RefCell::default(),
             expansions: RefCell::default(),
             reverts: RefCell::default(),
@@ -273,7 +282,8 @@ impl Device {
         });
         chans.data.watch_path(core, watcher);
         self.open_port(leg, &chans.data);
-        let fresh = Leg { replica, chans, state, instance, next_instance: None, copied: 0, told: 0 };
+        let fresh = Leg { replica, chans, state, instance, next_instance: None, copied: 0, hung: false, told: 0 };
+        self.departures.borrow_mut().forget(&fresh.replica);
         self.legs.borrow_mut().insert(leg, fresh);
     }
 
@@ -338,6 +348,11 @@ impl Device {
     /// No host is left that was attached before the mirror was made (rule 1).
     pub fn hosts_detached(self: &Rc<Self>, core: &Core) {
         self.input(core, Input::HostsDetached);
+    }
+
+    /// Sets the number of replicas that the volume should have (rule 27).
+    pub fn set_replica_count(self: &Rc<Self>, core: &Core, count: u32) {
+        self.input(core, Input::ReplicaCount { count });
     }
 
     /// Takes a replica out in order, also one that is being rebuilt and has no leg. False when it is neither.
@@ -430,6 +445,7 @@ impl Device {
             "pending_swap": self.swap.borrow().as_ref().map(|p| p.value.clone()), "inflight": status.inflight,
             "frozen": status.frozen, "equalising": status.equalising, "held_reads": status.held_reads,
             "hosts_must_detach": status.hosts_must_detach, "integrity": self.describe_integrity(&status),
+            "replica_count": status.replica_count.unwrap_or(0), "departures": self.departures.borrow().describe(),
             "inherited_regions": status.inherited_regions, "live_regions": status.live_regions,
             "meta_writes": status.meta_writes, "copied_blocks": self.copied.get(),
             "healed": { "copied_blocks": status.healed.copied, "skipped_blocks": status.healed.skipped,
@@ -560,15 +576,17 @@ impl Device {
             }
             _ => Bufs::new(),
         };
+        let range = (lba, u64::from(blocks));
+        let (IoOp::Write { .. }, Payload::Copy(_), Some(data)) = (op, payload, bufs.first()) else {
+            return self.send_data(core, (leg, io), op, range, bufs);
+        };
+        self.copied.set(self.copied.get() + u64::from(blocks));
+        self.look_at_share(core);
+        let Some(chan) = self.data_chan(leg) else { return self.refuse(core, (leg, io), LegError::Gone) };
+        let part = Part::Copy(data.clone(), lba);
         // What is copied often is a hole. Told as zeroes it stays one, and fits on a disk that is full.
-        let is_copy = matches!((op, payload), (IoOp::Write { .. }, Payload::Copy(_)));
-        if is_copy {
-            self.copied.set(self.copied.get() + u64::from(blocks));
-            self.look_at_share(core);
-        }
-        let (op, bufs) =
-            if is_copy && bufs.iter().all(is_zero) { (IoOp::WriteZeroes, Bufs::new()) } else { (op, bufs) };
-        self.send_data(core, (leg, io), op, (lba, u64::from(blocks)), bufs);
+        let (op, bufs) = if is_zero(data) { (IoOp::WriteZeroes, Bufs::new()) } else { (op, bufs) };
+        self.send(core, &chan, (leg, io, part), op, range, bufs);
     }
 
     fn send(
@@ -652,6 +670,7 @@ impl Device {
         dropped.chans.close(core);
         self.count_rebuilds();
         tracing::warn!(mirror = self.name, replica = dropped.replica, ?reason, "leg dropped");
+        self.departures.borrow_mut().record(&dropped.replica, reason, dropped.hung);
         let fields = json!({ "replica": dropped.replica, "state": "out", "reason": format!("{reason:?}") });
         self.event(core, "leg", fields);
         let (name, replica) = (self.name.clone(), dropped.replica);
@@ -679,6 +698,7 @@ impl Device {
             if keep {
                 found.state = state;
             }
+            found.hung |= state == "hung";
             Some(json!({ "replica": found.replica, "state": state }))
         };
         let fields = match event {
@@ -777,6 +797,10 @@ impl Device {
     fn run_done(self: &Rc<Self>, core: &Core, run: LegRun, status: IoStatus) {
         if status.is_success() && matches!(run.part, Part::MetaWrite) && self.flush_meta(core, run.leg, run.io) {
             return;
+        }
+        if let (true, Part::Copy(data, lba)) = (status.is(Status::CAPACITY_EXCEEDED), &run.part) {
+            let (data, lba) = (data.clone(), *lba);
+            return self.copy_differences(core, run, data, lba);
         }
         // Not the time of the turn: the lease of reads is judged by it, and this process may have been stopped in between.
         let now = core.completion_clock();

@@ -59,6 +59,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_mirror_set_instance", When::Runtime, |app, p| async move { set_instance(&app, p).await });
     m.add("addax_mirror_hosts_detached", When::Runtime, |app, p| async move { hosts_detached(&app, p).await });
     m.add("addax_mirror_swap_answer", When::Runtime, |app, p| async move { swap_answer(&app, p).await });
+    m.add("addax_mirror_set_replica_count", When::Runtime, |app, p| async move { set_replica_count(&app, p).await });
     m.add("addax_mirror_read_meta", When::Runtime, |app, p| async move { legs::read_meta(&app, p).await });
     m.add("addax_mirror_snapshot_begin", When::Runtime, |app, p| async move { snapshot::begin(&app, p).await });
     m.add("addax_mirror_snapshot_commit", When::Runtime, |app, p| async move { snapshot::commit(&app, p).await });
@@ -460,6 +461,21 @@ async fn hosts_detached(app: &App, params: Option<Value>) -> RpcResult {
         Some(()) => Ok(json!(true)),
         None => Err(RpcError::errno(libc::ENODEV)),
     }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ReplicaCount {
+    name: String,
+    count: std::num::NonZeroU32,
+}
+
+/// `addax_mirror_set_replica_count`: the number of replicas that the volume should have (rule 27).
+async fn set_replica_count(app: &App, params: Option<Value>) -> RpcResult {
+    let ReplicaCount { name, count } = decode(params, invalid_parameters)?;
+    let home = Mirrors::find(app, &name)?.home;
+    let set = move |core: &Core| Table::find(core, &name).map(|device| device.set_replica_count(core, count.get()));
+    app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
 #[derive(Deserialize)]

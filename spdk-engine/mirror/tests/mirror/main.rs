@@ -18,5 +18,6 @@ mod rules_power;
 mod rules_recover;
 mod rules_revert;
 mod rules_snapshot;
+mod rules_space;
 mod rules_straggler;
 mod rules_sums;

@@ -183,8 +183,8 @@ fn a_read_on_a_lost_connection_goes_to_another_member_or_waits() {
 }
 
 #[test]
-fn no_space_on_one_member_reaches_the_host_after_the_range_is_equal_again() {
-    let mut b = Bench::of(&["a", "b", "c"]);
+fn no_space_on_a_member_that_may_not_leave_reaches_the_host_after_the_range_is_equal_again() {
+    let mut b = Bench::new(params(&["a", "b", "c"], &[], 3));
     let w = b.write(0, 20);
     b.reply(w, 0, Ok(()));
     b.reply(w, 1, Err(LegError::NoSpace));
@@ -291,6 +291,7 @@ fn no_space_on_a_joiner_ends_its_rebuild_and_the_host_hears_nothing_of_it() {
 #[test]
 fn a_member_that_cannot_be_made_equal_leaves_before_the_host_hears() {
     let mut b = Bench::of(&["a", "b"]);
+    b.input(Input::ReplicaCount { count: 3 });
     let w = b.write(0, 4);
     b.reply(w, 0, Ok(()));
     b.reply(w, 1, Err(LegError::NoSpace));

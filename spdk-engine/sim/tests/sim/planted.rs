@@ -392,3 +392,18 @@ fn a_void_page_of_checksums_that_is_believed_is_found() {
 fn rot_that_is_read_because_nobody_compares_is_found() {
     is_found(PlantedBug::SumsNotCompared, &["has rotten and is answered"]);
 }
+
+#[test]
+fn rule_27_a_full_replica_that_leaves_too_few_others_is_found() {
+    is_found(PlantedBug::Rule27LeavesTooFew, &["although too few replicas took the write"]);
+}
+
+#[test]
+fn rule_27_one_full_replica_that_fails_the_write_is_found() {
+    is_found(PlantedBug::Rule27NeverLeaves, &["in-sync replicas took it"]);
+}
+
+#[test]
+fn rule_27_a_failed_write_that_is_not_resynchronized_is_found() {
+    is_found(PlantedBug::Rule27NotResynchronized, HISTORY);
+}

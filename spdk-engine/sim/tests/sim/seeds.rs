@@ -67,6 +67,23 @@ fn rule_18_after_a_crash_only_regions_with_bits_are_made_equal() {
     assert!(without_copies >= 28, "only {without_copies} of 40 went on without a full copy");
 }
 
+/// Without other faults, the simulator accepts no resync as a reason to eject a full replica, also after a crash of the engine.
+#[test]
+fn rule_27_full_replicas_leave_or_writes_fail() {
+    const MS: u64 = 1_000_000;
+    let (mut left, mut failed) = (0, 0);
+    for seed in 0..112 {
+        let kind = FaultKind::OutOfSpace { replicas: 1 + seed as usize % 7, copy_on_write: false };
+        let crash = Fault { at: 700 * MS, for_ns: 0, kind: FaultKind::EngineCrash };
+        let faults = vec![Fault { at: 400 * MS, for_ns: 1000 * MS, kind }, crash];
+        let outcome = run(&Scenario { faults: Some(faults), ..Scenario::new(seed) });
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        left += outcome.left_for_space;
+        failed += outcome.capacity_exceeded;
+    }
+    assert!(left > 20 && failed > 200, "{left} replicas left, {failed} changes failed");
+}
+
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let (a, b) = (run(&Scenario::new(77)), run(&Scenario::new(77)));

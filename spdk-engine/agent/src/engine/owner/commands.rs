@@ -40,6 +40,11 @@ impl Owner {
                 let result = self.set_hosts(hosts, terms).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
+            Command::SetReplicaCount { count, reply } => {
+                let result = self.keep(EngineWish { replica_count: count, ..self.wish.clone() }).await;
+                self.settle_replica_count().await;
+                let _ = reply.send(result.map(|()| self.describe()));
+            }
             Command::Snapshot { snapshot, reply } => {
                 let _ = reply.send(self.snapshot(snapshot).await);
             }
@@ -97,6 +102,7 @@ impl Owner {
         let hosts_changed = wish.allowed_hosts != self.wish.allowed_hosts;
         let terms_changed = wish.terms != self.wish.terms;
         self.keep(wish).await?;
+        self.settle_replica_count().await;
         if terms_changed && !hosts_changed {
             self.allow_hosts().await?;
         }

@@ -243,6 +243,7 @@ impl Owner {
         tokio::spawn(server.run());
         self.pause = PAUSE_MIN;
         self.mend_pause = MEND;
+        let replica_count = opened.plane.has("addax_mirror_set_replica_count").then_some(0);
         self.phase = Phase::Open(Box::new(Open {
             plane: opened.plane,
             device: opened.device,
@@ -254,11 +255,14 @@ impl Owner {
             equalising: false,
             hosts_must_detach: opened.hosts_must_detach,
             integrity: None,
+            replica_count,
+            departures: Vec::new(),
             unexported: Some("not exported yet".to_owned()),
             path: String::new(),
             closing: opened.closing,
             stop_swaps,
         }));
+        self.settle_replica_count().await;
         self.export().await;
         self.settle_hosts().await;
         self.signals.stale();

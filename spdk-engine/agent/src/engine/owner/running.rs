@@ -55,6 +55,7 @@ impl Owner {
         (open.frozen, open.equalising) = (mirror.frozen, mirror.equalising);
         open.hosts_must_detach = mirror.hosts_must_detach;
         open.integrity = mirror.integrity;
+        (open.replica_count, open.departures) = (mirror.replica_count, mirror.departures);
         match mirror.state.as_str() {
             "stopped" => return self.end("the mirror stopped: the record or a replica refuses this engine").await,
             "closed" => return self.end("the mirror was closed, but the engine was not stopped").await,
@@ -91,7 +92,30 @@ impl Owner {
     fn needs_mending(&self) -> bool {
         let Phase::Open(open) = &self.phase else { return false };
         let undetached = open.hosts_must_detach && self.wish.must_detach.is_empty();
-        open.unexported.is_some() || undetached || !self.lost_legs().is_empty() || !self.orphans().is_empty()
+        open.unexported.is_some()
+            || undetached
+            || self.unsent_replica_count().is_some()
+            || !self.lost_legs().is_empty()
+            || !self.orphans().is_empty()
+    }
+
+    fn unsent_replica_count(&self) -> Option<u32> {
+        let Phase::Open(open) = &self.phase else { return None };
+        let count = self.wish.replica_count;
+        (count > 0 && open.replica_count.is_some_and(|known| known != count)).then_some(count)
+    }
+
+    /// Gives the mirror the requested replica count, unless it has it.
+    pub(super) async fn settle_replica_count(&mut self) {
+        let (Some(count), Phase::Open(open)) = (self.unsent_replica_count(), &mut self.phase) else { return };
+        let Some((client, mirror)) = open.device.mirror() else { return };
+        match client.addax_mirror_set_replica_count(mirror, count).await {
+            Ok(()) => open.replica_count = Some(count),
+            Err(error) => {
+                tracing::warn!(volume = %self.wish.volume, %error, "cannot set the mirror's replica count yet");
+                self.mend_soon();
+            }
+        }
     }
 
     fn lost_legs(&self) -> Vec<MemberWish> {
@@ -126,6 +150,7 @@ impl Owner {
             self.export().await;
         }
         self.settle_hosts().await;
+        self.settle_replica_count().await;
         for member in self.lost_legs() {
             self.revive(&member).await;
         }

@@ -79,6 +79,7 @@ impl Owner {
             config_number: open.map_or(0, |open| open.config.config_number),
             best_effort: open.is_some_and(|open| open.device.is_best_effort()),
             record_old: self.record_old,
+            replica_count: Some(self.wish.replica_count),
             program: self.wish.own_port.map(|_| {
                 let told = self.context.plane.borrow().program.clone().unwrap_or_default();
                 let error = if told.wanted == self.wish.image { told.error } else { String::new() };
@@ -161,11 +162,20 @@ fn describe_replica(open: &Open, replica: &str) -> pb::ReplicaMode {
     };
     let block = u64::from(BLOCK_SIZE);
     let (copied, total) = leg.map_or((0, 0), |leg| (leg.copied_blocks, leg.total_blocks));
+    let departure = open.departures.iter().find(|departure| departure.replica == replica);
+    let cause = departure
+        .and_then(|left| pb::FailureCause::from_str_name(&format!("FAILURE_CAUSE_{}", left.cause.to_uppercase())));
+    let message = match departure {
+        Some(departure) => departure.message.clone(),
+        None if rebuilding && leg.is_none() => "waits to be connected".to_owned(),
+        None => String::new(),
+    };
     pb::ReplicaMode {
         replica: replica.to_owned(),
         mode: mode.into(),
         copied_bytes: copied.saturating_mul(block),
         total_bytes: total.saturating_mul(block),
-        message: if rebuilding && leg.is_none() { "waits to be connected".to_owned() } else { String::new() },
+        message,
+        cause: cause.unwrap_or_default().into(),
     }
 }

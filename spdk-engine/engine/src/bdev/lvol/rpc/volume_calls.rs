@@ -11,6 +11,7 @@ use uuid::Uuid;
 
 use super::{Rename, VolumeClear, check_name, failed, find_store, find_volume, late};
 use crate::app::App;
+use crate::bdev::awaited;
 use crate::bdev::lvol::owner::{NewVolume, Owned};
 use crate::bdev::lvol::shared::unique_id;
 use crate::bdev::lvol::stores::{LvolStore, Lvols, Volume};
@@ -29,6 +30,36 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_rename", When::Runtime, |app, p| async move { rename(&app, p).await });
     m.add("bdev_lvol_resize", When::Runtime, |app, p| async move { resize(&app, p).await });
     m.add("bdev_lvol_delete", When::Runtime, |app, p| async move { delete(&app, p).await });
+    m.add("addax_lvol_preallocate", When::Runtime, |app, p| async move { preallocate(&app, p).await });
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Preallocate {
+    name: String,
+    bytes: u64,
+}
+
+/// Writes zeroes to the first bytes of a volume that has no clusters yet. Unlike a thick volume, this also allocates the blocks of
+/// a sparse file or a thin device under the store.
+async fn preallocate(app: &App, params: Option<Value>) -> RpcResult {
+    let Preallocate { name, bytes } = decode(params, decode_failed)?;
+    let lvols = Lvols::of(app);
+    let (store, volume) = find_volume(&lvols, &name)?;
+    let blob = volume.blob();
+    let written = lvols.on_owner(&store, move |_, owned| async move {
+        let lvol = owned.lvol(blob)?;
+        if lvol.info().allocated_clusters > 0 {
+            return Err(Error::NotPermitted(format!("{name} holds data already")));
+        }
+        let (_change, zeroes) = (owned.shared.durability.change(), vec![0; MIB as usize]);
+        for (offset, len) in awaited::pieces((0, bytes), MIB) {
+            lvol.write(offset, &zeroes[..len as usize]).await?;
+        }
+        Ok(())
+    });
+    written.await.map_err(|e| failed(&e))?;
+    Ok(json!(true))
 }
 
 /// Bytes of a size in MiB.

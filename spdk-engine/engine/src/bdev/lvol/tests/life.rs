@@ -159,5 +159,12 @@ fn a_store_grows_with_its_device() {
         assert_eq!(e.lvstore().await["total_data_clusters"].as_u64().unwrap(), before + 256);
         e.create("v", 24, false).await;
         assert_eq!(e.write(DATA[0], "v", 23 * MIB as u64 / 512, pattern(1, 4096)).await, Status::SUCCESS);
+
+        // Beyond what one page of the cluster mask describes, with a partial last block, and without a path.
+        std::fs::File::options().write(true).open(&path).unwrap().set_len((4 << 30) + 1).unwrap();
+        std::fs::remove_file(&path).unwrap();
+        e.ok("bdev_uring_rescan", json!({ "name": "F" })).await;
+        e.ok("addax_lvol_grow_lvstore_to_limit", json!({ "lvs_name": "lvs" })).await;
+        assert_eq!(e.lvstore().await["total_data_clusters"].as_u64().unwrap(), before + 32_728 - 256);
     });
 }

@@ -1,0 +1,57 @@
+//! Why replicas left the in-sync set, or why their rebuilds ended.
+//!
+//! The reasons are part of the mirror's state rather than only events, so that an agent that missed the event, or was restarted,
+//! still reports them. An entry lasts until its replica gets a leg again.
+
+use std::collections::VecDeque;
+
+use mirror_core::{DropReason, LEGS_MAX, LegError};
+use serde_json::{Value, json};
+
+/// The latest departures, oldest first: replica, cause and message.
+#[derive(Default)]
+pub(super) struct Departures(VecDeque<(String, &'static str, String)>);
+
+impl Departures {
+    /// Records why a leg was dropped, unless that was on request. `hung` means that the straggler check had ended its session.
+    pub(super) fn record(&mut self, replica: &str, reason: DropReason, hung: bool) {
+        use DropReason as R;
+        let (cause, message) = match reason {
+            R::Removed | R::Stopped | R::Refused => return,
+            R::WriteFailed(LegError::NoSpace) | R::MetaFailed(LegError::NoSpace) | R::CopyFailed(LegError::NoSpace) => {
+                ("out_of_space", "the replica's disk is out of space".to_owned())
+            }
+            R::Lost if hung => {
+                ("unresponsive", "the replica did not complete I/O in time, while the others did".to_owned())
+            }
+            R::Lost => {
+                ("connection_lost", "the connection to the replica was lost and did not return in time".to_owned())
+            }
+            R::WriteFailed(error) | R::CopyFailed(error) => {
+                ("io_error", format!("a write to the replica failed: {error}"))
+            }
+            R::Unusable(error) => ("io_error", format!("a read from the replica failed: {error}")),
+            R::MetaFailed(error) => ("io_error", format!("I/O on the replica's metadata area failed: {error}")),
+            R::CacheLost => ("data_lost", "the replica's disk lost writes that were not flushed".to_owned()),
+            R::NoSource => ("no_source", "no in-sync replica could read the data to be copied".to_owned()),
+            R::SnapshotMissed => {
+                ("operation_missed", "the replica did not take a snapshot that the others took".to_owned())
+            }
+            R::RevertMissed => ("operation_missed", "the replica could not revert to the snapshot".to_owned()),
+        };
+        if self.0.len() == 2 * LEGS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((replica.to_owned(), cause, message));
+    }
+
+    pub(super) fn forget(&mut self, replica: &str) {
+        self.0.retain(|(name, ..)| name != replica);
+    }
+
+    pub(super) fn describe(&self) -> Value {
+        let entry =
+            |(replica, cause, message): &(_, _, _)| json!({ "replica": replica, "cause": cause, "message": message });
+        self.0.iter().map(entry).collect()
+    }
+}

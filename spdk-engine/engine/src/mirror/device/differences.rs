@@ -1,0 +1,56 @@
+//! Copies onto a leg whose disk is full (rule 27).
+//!
+//! A resync writes whole windows, although most blocks are already equal. Those blocks may lie in a snapshot or in a hole of a
+//! sparse file, where writing them needs space. After a copy has failed for lack of space, the window is therefore read from the
+//! leg, and only the blocks that differ are written, each by itself.
+//!
+//! *Invariants.* Nothing is written once the mirror state machine has given up the I/O, which it does when the session is lost.
+
+use std::rc::Rc;
+
+use addax_hugepages::{Buf, BufSlice};
+use futures::future::join_all;
+use mirror_core::{IoId, LegId};
+use nvme_wire::Status;
+
+use super::{Device, LegRun, Part};
+use crate::bdev::{IoOp, IoStatus, awaited};
+use crate::reactor::Core;
+
+impl Device {
+    /// Repeats the copy of `data` to `lba`, and completes `run` with the outcome.
+    pub(super) fn copy_differences(self: &Rc<Self>, core: &Core, run: LegRun, data: BufSlice, lba: u64) {
+        let (device, reactor) = (Rc::clone(self), core.clone());
+        core.spawn(async move {
+            let written = device.write_differences(&reactor, (run.leg, run.io), &data, lba).await;
+            device.run_done(&reactor, LegRun { part: Part::Data, ..run }, written.err().unwrap_or(Status::SUCCESS));
+        });
+    }
+
+    async fn write_differences(
+        &self,
+        core: &Core,
+        (leg, io): (LegId, IoId),
+        data: &BufSlice,
+        lba: u64,
+    ) -> Result<(), IoStatus> {
+        let channel = || {
+            let is_wanted = !self.dead.get() && self.machine.borrow().sent_at(leg, io).is_some();
+            self.data_chan(leg).filter(|_| is_wanted).ok_or(Status::HOST_PATHING_ERROR)
+        };
+        let size = self.block_size as usize;
+        let present = Buf::alloc_unpooled(data.len()).into_slice();
+        let range = (lba, (data.len() / size) as u64);
+        awaited::try_run(core, &channel()?, IoOp::Read, range, smallvec::smallvec![present.clone()]).await?;
+
+        let (wanted, present, channel) = (data.to_vec(), present.to_vec(), channel()?);
+        let blocks = wanted.chunks(size).zip(present.chunks(size)).enumerate();
+        let writes = blocks.filter(|(_, (wanted, present))| wanted != present).map(|(index, _)| {
+            let block = smallvec::smallvec![data.slice(index * size..(index + 1) * size)];
+            awaited::try_run(core, &channel, IoOp::Write { fua: false }, (lba + index as u64, 1), block)
+        });
+        // Any other failure matters more than the lack of space.
+        let failures = join_all(writes).await.into_iter().filter_map(Result::err);
+        failures.min_by_key(|status| status.is(Status::CAPACITY_EXCEEDED)).map_or(Ok(()), Err)
+    }
+}

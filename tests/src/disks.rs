@@ -1,0 +1,59 @@
+//! Helpers for tests that watch and fill the disks of a local cluster. They panic on errors.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc)]
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use nvme_wire::Status;
+use serde_json::Value;
+
+use crate::cluster::LocalCluster;
+use crate::nvme_tcp::{HOST_NQN, Namespace, Refused};
+
+/// The number of blocks in a mebibyte.
+pub const MIB: u64 = 256;
+
+/// Returns a disk's object, as `addax disk show` prints it.
+pub fn show(cluster: &LocalCluster, node: &str, disk: &str) -> Value {
+    cluster.json(&["disk", "show", node, disk]).unwrap()[0].take()
+}
+
+/// Waits until the `Ready` condition of a disk has the given reason.
+pub fn until(cluster: &LocalCluster, node: &str, disk: &str, reason: &str) -> Value {
+    let is_it = |condition: &Value| condition["type"] == "Ready" && condition["reason"] == reason;
+    until_status(cluster, node, disk, |status| status["conditions"].as_array().is_some_and(|all| all.iter().any(is_it)))
+}
+
+/// Waits until the status of a disk satisfies a condition.
+pub fn until_status(cluster: &LocalCluster, node: &str, disk: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    let end = Instant::now() + Duration::from_secs(60);
+    loop {
+        let found = show(cluster, node, disk);
+        if holds(&found["status"]) {
+            return found;
+        }
+        assert!(Instant::now() < end, "{node}/{disk} never has the expected status: {found:#}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Attaches a volume to `node-1` and connects to it.
+pub fn connect(cluster: &LocalCluster, volume: &str) -> Namespace {
+    let attached = cluster.json(&["volume", "attach", volume, "--node", "node-1", "--host-nqn", HOST_NQN]).unwrap();
+    let port = attached[0]["trsvcid"].as_u64().unwrap();
+    Namespace::connect(port.try_into().unwrap(), attached[0]["nqn"].as_str().unwrap(), 1).unwrap()
+}
+
+/// Returns a mebibyte filled with one byte value.
+pub fn mebibyte(byte: u8) -> Vec<u8> {
+    vec![byte; 1 << 20]
+}
+
+/// Writes mebibytes until one fails, which must be for lack of space. Returns the number of the one that failed.
+pub fn fill(host: &mut Namespace, mut mebibytes: Range<u64>, byte: u8) -> Option<u64> {
+    mebibytes.find(|mib| {
+        let Err(error) = host.write(mib * MIB, &mebibyte(byte)) else { return false };
+        assert!(error.downcast_ref().is_some_and(|Refused(status)| status.is(Status::CAPACITY_EXCEEDED)), "{error:#}");
+        true
+    })
+}

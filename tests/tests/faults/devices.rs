@@ -1,0 +1,120 @@
+//! Disks on file systems and block devices that fill up, grow and fail.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::process::Command;
+
+use e2e::cluster::LocalCluster;
+use e2e::disks::{MIB, connect, fill, mebibyte, until, until_status};
+use serde_json::json;
+
+/// Runs a program that must succeed, and returns its output.
+fn run(program: &str, args: &[&str]) -> String {
+    let output = Command::new(program).args(args).output().unwrap();
+    assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+/// A tmpfs that is unmounted when it is dropped.
+struct Tmpfs(tempfile::TempDir);
+
+impl Tmpfs {
+    fn mount(mib: u32) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        run("mount", &["-t", "tmpfs", "-o", &format!("size={mib}m"), "none", directory.path().to_str().unwrap()]);
+        Self(directory)
+    }
+
+    fn fill(&self) {
+        let mut filler = File::options().create(true).append(true).open(self.0.path().join("filler")).unwrap();
+        while filler.write_all(&[1; 4096]).is_ok() {}
+    }
+}
+
+impl Drop for Tmpfs {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(self.0.path()).status();
+    }
+}
+
+/// The disk file and the agent's state share a file system, which is filled again before every operation.
+#[test]
+fn rule_27_space_can_be_freed_on_a_full_file_system() {
+    let tmpfs = Tmpfs::mount(48);
+    let cluster = LocalCluster::up(1).unwrap();
+    cluster.kill_node("node-1").unwrap();
+    let state = cluster.dir().join("nodes/node-1/agent");
+    run("mv", &[state.to_str().unwrap(), tmpfs.0.path().to_str().unwrap()]);
+    std::os::unix::fs::symlink(tmpfs.0.path().join("agent"), &state).unwrap();
+    cluster.up_again().unwrap();
+    let disk = tmpfs.0.path().join("disk");
+    cluster.cli(&["setting", "set", "storage-minimal-available-percentage", "0"]).unwrap();
+    cluster.cli(&["disk", "disable", "node-1", "disk-1"]).unwrap();
+    cluster.cli(&["disk", "create", "node-1", "small", "--file", disk.to_str().unwrap(), "--size", "256MiB"]).unwrap();
+    for volume in ["data", "unused"] {
+        cluster.cli(&["volume", "create", volume, "--size", "32MiB", "--replicas", "1"]).unwrap();
+    }
+    let mut host = connect(&cluster, "data");
+    assert_eq!(fill(&mut host, 0..8, 1), None);
+    cluster.cli(&["snapshot", "create", "data", "--name", "s"]).unwrap();
+    assert_eq!(fill(&mut host, 0..4, 2), None);
+
+    tmpfs.fill();
+    assert_eq!(fill(&mut host, 16..17, 2), Some(16));
+    until_status(&cluster, "node-1", "small", |status| {
+        status["fileSystem"] == json!({"size": 48 << 20, "available": 0}) && status["storageAvailable"] == 0
+    });
+    let on_full = |args: &[&str]| {
+        tmpfs.fill();
+        cluster.cli(args).unwrap();
+    };
+    on_full(&["snapshot", "delete", "s", "--yes"]);
+    on_full(&["volume", "detach", "data"]);
+    tmpfs.fill();
+    assert!(connect(&cluster, "unused").read(0, MIB).unwrap() == mebibyte(0));
+    on_full(&["volume", "detach", "unused"]);
+    on_full(&["volume", "rm", "unused", "--yes"]);
+    tmpfs.fill();
+    cluster.kill_node("node-1").unwrap();
+    cluster.up_again().unwrap();
+    let mut host = connect(&cluster, "data");
+    host.deallocate(0, 4 * MIB).unwrap();
+    assert!(host.read(4 * MIB, MIB).unwrap() == mebibyte(1));
+
+    fs::remove_file(tmpfs.0.path().join("filler")).unwrap();
+    assert_eq!(fill(&mut host, 16..24, 2), None);
+    until(&cluster, "node-1", "small", "Ready");
+}
+
+/// A loop device that is writable and detached again when it is dropped.
+struct Loop(String);
+
+impl Drop for Loop {
+    fn drop(&mut self) {
+        let _ = Command::new("blockdev").args(["--setrw", &self.0]).status();
+        let _ = Command::new("losetup").args(["--detach", &self.0]).output();
+    }
+}
+
+/// No volume is attached, so only the health check can notice.
+#[test]
+fn rule_26_an_idle_block_device_grows_turns_read_only_and_shrinks() {
+    let backing = tempfile::NamedTempFile::new().unwrap();
+    backing.as_file().set_len(128 << 20).unwrap();
+    let device = Loop(run("losetup", &["--find", "--show", backing.path().to_str().unwrap()]));
+    let resize = |mib: u64| {
+        backing.as_file().set_len(mib << 20).unwrap();
+        run("losetup", &["--set-capacity", &device.0]);
+    };
+    let cluster = LocalCluster::up(1).unwrap();
+    cluster.cli(&["disk", "create", "node-1", "loop", "--block", &device.0]).unwrap();
+
+    resize(256);
+    until_status(&cluster, "node-1", "loop", |status| status["storageMaximum"].as_u64() > Some(128 << 20));
+    run("blockdev", &["--setro", &device.0]);
+    until(&cluster, "node-1", "loop", "DeviceReadOnly");
+    run("blockdev", &["--setrw", &device.0]);
+    until(&cluster, "node-1", "loop", "Ready");
+    resize(64);
+    until(&cluster, "node-1", "loop", "DeviceOverwritten");
+}
