@@ -13,6 +13,8 @@
 //! | healthy | `grace_ns` (`grace_long_ns` when announced) | leaves, if `S` may shrink |
 //! | healthy, `S` is at `minInSync` | – | frozen; it may come back at any time |
 //!
+//! A lost rebuild target is dropped after `grace_ns` too, but only once something waits for it; until then it has `grace_long_ns`.
+//!
 //! [`suspicion`]: crate::suspicion
 //!
 //! *Invariants.* The last member that stays is never marked to leave; `k` rises with every swap of a set.
@@ -22,8 +24,9 @@
 
 use crate::config::{Config, ReplicaId};
 use crate::core::{Core, Life};
-use crate::events::{Action, DropReason, Event, LegId, Nanos, StopReason, SwapId, SwapOutcome, SwapReason};
+use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, StopReason, SwapId, SwapOutcome, SwapReason};
 use crate::gate::Verdict;
+use crate::host::{HostOp, Stage};
 use crate::legmeta::LegMeta;
 use crate::legs::{Leg, Link, Role};
 use crate::open::known_instance;
@@ -285,9 +288,21 @@ impl Core {
         let leg = self.legs.get(id)?;
         let Link::Lost { since, announced } = leg.link else { return None };
         let member = leg.role == Role::Member || (leg.role == Role::Admitted && self.gate.requires(&leg.replica));
-        let long = member && (announced || self.suspect);
+        let long = if member { announced || self.suspect } else { self.delays_only_its_rebuild(id) };
         let window = if long { self.options.grace_long_ns } else { self.options.grace_ns };
         Some(since.saturating_add(window))
+    }
+
+    /// Whether a leg is a rebuild target that nothing else waits for. The short windows bound the latency of hosts; without that
+    /// need, they would only make every stall of a busy node cost a rebuild attempt.
+    pub(crate) fn delays_only_its_rebuild(&self, id: LegId) -> bool {
+        let is_served = |op: &HostOp| op.op == Op::Read && matches!(op.stage, Stage::Running | Stage::Confirming);
+        self.legs.get(id).is_some_and(|l| matches!(l.role, Role::Announced | Role::Copying | Role::Flushing))
+            && self.life == Life::Running
+            && self.snapshot.is_none()
+            && self.revert.is_none()
+            && self.marks.is_idle()
+            && (0..self.host.slots()).filter_map(|slot| self.host.get(slot)).all(is_served)
     }
 
     pub(crate) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {

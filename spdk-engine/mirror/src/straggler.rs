@@ -13,7 +13,7 @@
 //! is looked at: an idle volume costs no wake-up.
 //!
 //! *When things fail.* When most are hung, those are waited for `grace_long_ns` longer, as when most are lost; when all are, or
-//! when they may not leave, as long as it takes.
+//! when they may not leave, as long as it takes. A rebuild target that nothing else waits for gets `grace_long_ns` longer too.
 //!
 //! [`suspicion`]: crate::suspicion
 
@@ -80,6 +80,7 @@ impl Core {
         let patience = if self.most_look_bad(asked, bad) { self.options.grace_long_ns } else { 0 };
         let somebody_is_well = self.legs.iter().any(|l| l.is_healthy_member() && !bad.contains(l.id));
         for id in hung.iter().filter(|_| patience == 0 || somebody_is_well) {
+            let patience = if self.delays_only_its_rebuild(id) { self.options.grace_long_ns } else { patience };
             if debts[id.0 as usize].is_some_and(|d| d.due.saturating_add(patience) <= now) {
                 self.end_hung(now, id, out);
             }

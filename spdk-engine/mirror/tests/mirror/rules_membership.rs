@@ -304,6 +304,44 @@ fn rule_10_a_joiner_lost_within_grace_goes_on_and_is_dropped_after_it() {
 }
 
 #[test]
+fn rule_12_a_stalled_rebuild_target_gets_the_long_window_until_a_write_waits_for_it() {
+    let stalled = |lost: bool| {
+        let mut b = Bench::new(params(&["a"], &["b"], 1));
+        if lost {
+            b.lose(1);
+        }
+        pass(&mut b, 5);
+        assert_eq!(b.drops, [], "lost: {lost}");
+        b
+    };
+    for lost in [true, false] {
+        let mut b = stalled(lost);
+        pass(&mut b, 10);
+        assert_eq!(b.drops, [(LegId(1), DropReason::Lost)], "lost: {lost}");
+
+        let mut b = stalled(lost);
+        let w = b.write(60, 1);
+        b.reply(w, 0, Ok(()));
+        pass(&mut b, u64::from(!lost) * 2);
+        assert_eq!(b.result_of(w), Some(Ok(())), "lost: {lost}");
+    }
+    let mut b = stalled(true);
+    b.back(1);
+    b.settle_io();
+    assert_eq!(b.asked().reason, SwapReason::Join);
+}
+
+/// Lets seconds pass in which only leg 0 responds.
+fn pass(b: &mut Bench, seconds: u64) {
+    for _ in 0..seconds * 10 {
+        while let Some(io) = b.ios.iter().copied().find(|io| io.leg == LegId(0)) {
+            b.finish(io, Ok(()));
+        }
+        b.advance(100 * MS);
+    }
+}
+
+#[test]
 fn rule_10_copying_asks_another_member_and_gives_up_when_none_can_read() {
     let mut b = Bench::new(params(&["a", "b"], &["c"], 1));
     let first = b.copies()[0];
