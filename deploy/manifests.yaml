@@ -171,8 +171,8 @@ metadata:
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 rules:
-  # It changes records by compare-and-swap, and nothing else.
-  - { apiGroups: [addax.io], resources: [volumes], verbs: [get] }
+  # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
+  - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [update] }
 ---
 # Source: addax/templates/csi-controller.yaml
@@ -214,9 +214,9 @@ metadata:
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 rules:
-  - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","engineimages","recurringjobs","supportbundles","volumes"], verbs: [get, list, watch, patch, delete] }
-  - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments"], verbs: [create] }
-  - { apiGroups: [addax.io], resources: [engines/status, instancemanagers/status, nodes/status, orphans/status, replicas/status, settings/status, snapshots/status, volumeattachments/status, engineimages/status, recurringjobs/status, supportbundles/status, volumes/status], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes","engineimages","recurringjobs","supportbundles"], verbs: [get, list, watch, patch, delete] }
+  - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes"], verbs: [create] }
+  - { apiGroups: [addax.io], resources: [engines/status, instancemanagers/status, nodes/status, orphans/status, replicas/status, settings/status, snapshots/status, volumeattachments/status, volumes/status, engineimages/status, recurringjobs/status, supportbundles/status], verbs: [patch] }
   # Where the API server asks who may name an owner.
   - { apiGroups: [addax.io], resources: [nodes/finalizers, volumes/finalizers], verbs: [update] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }

@@ -45,7 +45,9 @@ spec:
                 type: boolean
               disks:
                 additionalProperties:
-                  description: "A disk of a node: an lvstore on a file, a block device or a remote namespace. What it is on cannot change."
+                  description: |-
+                    A disk of a node: an lvstore on a file, a block device or a remote namespace. The lvstore identifies the
+                    disk, so `type`, `path` and `nvme` can be changed when the disk appears in another place.
                   properties:
                     allowScheduling:
                       default: true
@@ -110,6 +112,11 @@ spec:
                       maxLength: 4096
                       minLength: 1
                       type: string
+                    released:
+                      description: |-
+                        Whether the node closes the disk and gives up its lvstore, so that it can be imported on another node or under another name.
+                        The replicas stay on the disk, and their objects follow it when it is imported.
+                      type: boolean
                     size:
                       description: Size of a file that is to be made, in bytes.
                       format: int64
@@ -144,14 +151,6 @@ spec:
                     rule: "self.type == 'nvme' ? !has(self.path) : !has(self.nvme)"
                   - message: only a file is made with a size
                     rule: self.type == 'file' || !has(self.size) || self.size == 0
-                  - message: "what a disk is on cannot change: remove it first, or use another name"
-                    rule: >-
-                      self.type == oldSelf.type && has(self.path) == has(oldSelf.path) &&
-                      (!has(self.path) || self.path == oldSelf.path)
-                  - message: "what a disk is on cannot change: remove it first, or use another name"
-                    rule: >-
-                      has(self.nvme) == has(oldSelf.nvme) && (!has(self.nvme) || self.nvme ==
-                      oldSelf.nvme)
                   - message: "evictionRequested needs allowScheduling: false"
                     rule: "!has(self.evictionRequested) || !self.evictionRequested || !self.allowScheduling"
                 description: The disks to use, by a name of your choice.
@@ -295,6 +294,9 @@ spec:
                     fingerprint:
                       description: Fingerprint of what the device holds, when that keeps it from being formatted.
                       type: string
+                    foundUUID:
+                      description: UUID of the lvstore that was found at that place, while the disk is not ready.
+                      type: string
                     lvstore:
                       description: Name of its lvstore.
                       type: string
@@ -303,6 +305,11 @@ spec:
                         Whether no more may be promised than there is, because the node's data plane
                         reports a full disk as a broken one.
                       type: boolean
+                    place:
+                      description: >-
+                        Path or remote namespace at which the node's agent looks for the disk. It
+                        differs from the spec until a change is accepted.
+                      type: string
                     scheduledReplicas:
                       additionalProperties:
                         format: int64

@@ -38,6 +38,11 @@ spec:
           spec:
             description: Where the data is, and what is to become of it.
             properties:
+              adopt:
+                description: |-
+                  Set this to recreate the replica's volume from all of its orphans. It is reset when the Volume object has been created,
+                  or when that is not possible.
+                type: boolean
               deleteData:
                 default: false
                 description: |-
@@ -111,6 +116,36 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              label:
+                description: >-
+                  The state that the replica stores on its disk; absent until its node could read
+                  the replica.
+                nullable: true
+                properties:
+                  description:
+                    default: ""
+                    description: Description of the volume and of the replica's snapshots, as JSON.
+                    type: string
+                  epoch:
+                    default: 0
+                    description: Epoch of the last engine that it admitted; 0 if no engine has used it.
+                    format: int64
+                    maximum: 9007199254740991.0
+                    minimum: 0.0
+                    type: integer
+                  head:
+                    default: ""
+                    description: UUID of its head; empty if the volume was never reverted.
+                    type: string
+                  headOf:
+                    default: ""
+                    description: UUID of the snapshot at which that head began.
+                    type: string
+                  volumeUUID:
+                    default: ""
+                    description: UUID of its volume as hosts see it; empty if the disk does not record it.
+                    type: string
+                type: object
               ownerID:
                 description: The node whose manager acts on this object.
                 type: string

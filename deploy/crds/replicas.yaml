@@ -41,6 +41,12 @@ spec:
           spec:
             description: What the replica should be.
             properties:
+              adoptLvol:
+                description: >-
+                  The unmanaged lvol of its disk that became its data; see `spec.adoption.lvol`
+                  of the Volume.
+                maxLength: 63
+                type: string
               copyOf:
                 description: >-
                   UUID of the snapshot that its data begins as, copied from replicas that have
@@ -58,14 +64,11 @@ spec:
                 - stopped
                 type: string
               diskID:
-                description: >-
-                  The disk that holds it, by its name on the node; empty until it has been
-                  scheduled.
+                description: |-
+                  The disk that holds it, by its name on the node; empty until it has been scheduled. It changes only when the disk is
+                  imported under another name.
                 maxLength: 253
                 type: string
-                x-kubernetes-validations:
-                - message: diskID cannot change once it is set
-                  rule: oldSelf == '' || self == oldSelf
               failedAt:
                 description: When the engine put it out of use; empty while it is in use.
                 format: date-time
@@ -82,12 +85,11 @@ spec:
                 nullable: true
                 type: string
               nodeID:
-                description: The node that holds it; empty until it has been scheduled. A copy does not move.
+                description: >-
+                  The node that holds it; empty until it has been scheduled. It changes only when
+                  the disk moves to another node.
                 maxLength: 253
                 type: string
-                x-kubernetes-validations:
-                - message: nodeID cannot change once it is set
-                  rule: oldSelf == '' || self == oldSelf
               rebuildRetryCount:
                 description: How often a rebuild of it has failed since it was last in sync.
                 format: int32
@@ -239,6 +241,11 @@ spec:
                 - stopping
                 - error
                 - unknown
+                type: string
+              diskUUID:
+                description: >-
+                  UUID of the lvstore in which it last ran. The replica follows this lvstore when
+                  the disk moves.
                 type: string
               fresh:
                 description: >-

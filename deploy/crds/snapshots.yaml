@@ -42,6 +42,10 @@ spec:
           spec:
             description: What the snapshot should be.
             properties:
+              adoptedUUID:
+                description: "Set by adoption: the UUID of a snapshot that the replicas already hold. No new snapshot is taken for this object."
+                maxLength: 36
+                type: string
               description:
                 description: What it is for, in the words of whoever asked for it.
                 maxLength: 256

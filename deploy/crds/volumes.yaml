@@ -43,6 +43,46 @@ spec:
           spec:
             description: What the volume should be.
             properties:
+              adoption:
+                description: >-
+                  If set, the volume is made from data that is already on disks, and never begins
+                  empty. It cannot change.
+                nullable: true
+                properties:
+                  lvol:
+                    description: >-
+                      An unmanaged lvol that becomes the first replica instead. `size` is raised to
+                      the size of the lvol.
+                    nullable: true
+                    properties:
+                      disk:
+                        description: Name of the disk on that node.
+                        maxLength: 63
+                        minLength: 1
+                        type: string
+                      name:
+                        description: Name of the lvol.
+                        maxLength: 63
+                        minLength: 1
+                        type: string
+                      node:
+                        description: Name of the node.
+                        maxLength: 63
+                        minLength: 1
+                        type: string
+                    required:
+                    - disk
+                    - name
+                    - node
+                    type: object
+                  uuid:
+                    description: >-
+                      UUID of the volume as hosts see it. Orphans that record another UUID are left
+                      alone. Defaults to the object's UID.
+                    maxLength: 36
+                    pattern: ^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$
+                    type: string
+                type: object
               allowedHosts:
                 description: >-
                   NQNs of the hosts that may connect, beside those that the winning attachment
@@ -395,6 +435,10 @@ spec:
                 has(self.source) == has(oldSelf.source) && (!has(self.source) ||
                 self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) ==
                 has(oldSelf.source.full))
+            - message: adoption cannot be added, changed or removed
+              rule: >-
+                has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) ||
+                self.adoption == oldSelf.adoption)
           status:
             description: What the volume is.
             nullable: true

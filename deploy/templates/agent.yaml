@@ -7,8 +7,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {{- include "addax.metadata" "addax-agent" | nindent 2 }}
 rules:
-  # It changes records by compare-and-swap, and nothing else.
-  - { apiGroups: [addax.io], resources: [volumes], verbs: [get] }
+  # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
+  - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [update] }
 ---
 apiVersion: apps/v1

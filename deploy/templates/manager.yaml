@@ -4,8 +4,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {{- include "addax.metadata" "addax-manager" | nindent 2 }}
 rules:
-  {{- $made := list "engines" "instancemanagers" "nodes" "orphans" "replicas" "settings" "snapshots" "volumeattachments" }}
-  {{- $all := concat $made (list "engineimages" "recurringjobs" "supportbundles" "volumes") }}
+  {{- $made := list "engines" "instancemanagers" "nodes" "orphans" "replicas" "settings" "snapshots" "volumeattachments" "volumes" }}
+  {{- $all := concat $made (list "engineimages" "recurringjobs" "supportbundles") }}
   - { apiGroups: [addax.io], resources: {{ toJson $all }}, verbs: [get, list, watch, patch, delete] }
   - { apiGroups: [addax.io], resources: {{ toJson $made }}, verbs: [create] }
   - { apiGroups: [addax.io], resources: [{{ join "/status, " $all }}/status], verbs: [patch] }

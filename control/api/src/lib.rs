@@ -19,6 +19,7 @@
 pub mod access;
 pub mod condition;
 pub mod conversion;
+pub mod description;
 pub mod engine;
 pub mod engine_image;
 pub mod instance_manager;

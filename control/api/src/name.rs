@@ -99,6 +99,13 @@ pub fn replica_name(volume: &str, suffix: &str) -> String {
     format!("{volume}{REPLICA_INFIX}{suffix}")
 }
 
+/// The volume that a replica of this name belongs to; `None` if it is not the name of a replica.
+pub fn volume_of_replica(replica: &str) -> Option<&str> {
+    let (volume, suffix) = replica.rsplit_once(REPLICA_INFIX)?;
+    let is_valid = validate_volume_name(volume).is_ok() && validate_label("", suffix, REPLICA_SUFFIX_LEN).is_ok();
+    is_valid.then_some(volume)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -24,6 +24,8 @@ pub const DISK_REMOVING: &str = "Removing";
 pub const DISK_FOUND: &str = "Found";
 /// Reason of a disk that is not ready: another node has it, or another device of the same one has its lvstore.
 pub const DISK_DUPLICATE: &str = "DuplicateDisk";
+/// Reason of a disk that is not ready: `released` is set, and its node no longer uses it.
+pub const DISK_RELEASED: &str = "Released";
 /// Reason of a disk that is not ready: its path is gone. The disk is still open, and its replicas serve as rebuild sources.
 pub const DISK_UNLINKED: &str = "DeviceUnlinked";
 /// Reason of a disk that is not ready: its path leads to another device. The disk is still open, as with [`DISK_UNLINKED`].
@@ -143,14 +145,13 @@ impl DiskType {
     }
 }
 
-/// A disk of a node: an lvstore on a file, a block device or a remote namespace. What it is on cannot change.
+/// A disk of a node: an lvstore on a file, a block device or a remote namespace. The lvstore identifies the
+/// disk, so `type`, `path` and `nvme` can be changed when the disk appears in another place.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
     validation = Rule::new("self.type == 'nvme' ? has(self.nvme) : has(self.path)").message("path is needed, or nvme for a disk of type nvme"),
     validation = Rule::new("self.type == 'nvme' ? !has(self.path) : !has(self.nvme)").message("a disk of type nvme has no path, and one of another type no nvme"),
     validation = Rule::new("self.type == 'file' || !has(self.size) || self.size == 0").message("only a file is made with a size"),
-    validation = Rule::new("self.type == oldSelf.type && has(self.path) == has(oldSelf.path) && (!has(self.path) || self.path == oldSelf.path)").message("what a disk is on cannot change: remove it first, or use another name"),
-    validation = Rule::new("has(self.nvme) == has(oldSelf.nvme) && (!has(self.nvme) || self.nvme == oldSelf.nvme)").message("what a disk is on cannot change: remove it first, or use another name"),
     validation = Rule::new("!has(self.evictionRequested) || !self.evictionRequested || !self.allowScheduling").message("evictionRequested needs allowScheduling: false")
 )]
 #[serde(rename_all = "camelCase")]
@@ -197,6 +198,11 @@ pub struct DiskSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub eviction_requested: bool,
 
+    /// Whether the node closes the disk and gives up its lvstore, so that it can be imported on another node or under another name.
+    /// The replicas stay on the disk, and their objects follow it when it is imported.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub released: bool,
+
     /// Bytes that are left to others.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
@@ -227,8 +233,14 @@ impl DiskSpec {
             allow_scheduling: true,
             eviction_requested: false,
             storage_reserved: 0,
+            released: false,
             tags: Vec::new(),
         }
+    }
+
+    /// The option of `addax disk` commands that names its place, such as `--block /dev/sdb`.
+    pub fn place_option(&self) -> String {
+        format!("--{} {}", self.type_.as_str(), self.place())
     }
 
     /// What it is on, in one word or path.
@@ -308,6 +320,14 @@ pub struct DiskStatus {
     /// UUID of the disk's lvstore; another one means another disk.
     #[serde(default, rename = "diskUUID", skip_serializing_if = "String::is_empty")]
     pub disk_uuid: String,
+
+    /// Path or remote namespace at which the node's agent looks for the disk. It differs from the spec until a change is accepted.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub place: String,
+
+    /// UUID of the lvstore that was found at that place, while the disk is not ready.
+    #[serde(default, rename = "foundUUID", skip_serializing_if = "String::is_empty")]
+    pub found_uuid: String,
 
     /// Name of its lvstore.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -1,9 +1,11 @@
 //! Orphan: a replica that a node holds and no Replica object speaks of. It has the replica's name.
 //!
 //! *Invariant.* Deleting the object deletes no data, so neither does the end of a namespace or an uninstallation: only
-//! `spec.deleteData` and the setting `orphan-auto-deletion` do. The object is there as long as the data is.
+//! `spec.deleteData` and the setting `orphan-auto-deletion` do. The object is there as long as the data is, and
+//! until the adoption of its volume is complete.
 
 use kube::{CustomResource, KubeSchema};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::condition::Condition;
@@ -50,6 +52,10 @@ pub struct OrphanSpec {
     /// replica, or its node is down.
     #[serde(default)]
     pub delete_data: bool,
+    /// Set this to recreate the replica's volume from all of its orphans. It is reset when the Volume object has been created,
+    /// or when that is not possible.
+    #[serde(default, skip_serializing_if = "crate::types::is_default")]
+    pub adopt: bool,
 }
 
 /// What is known of the data.
@@ -62,9 +68,30 @@ pub struct OrphanStatus {
     /// The largest volume that it has room for, in bytes.
     #[serde(default)]
     pub size: i64,
+    /// The state that the replica stores on its disk; absent until its node could read the replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<ReplicaLabel>,
     /// Facts about it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
+}
+
+/// The state that a replica stores on its disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ReplicaLabel {
+    /// UUID of its volume as hosts see it; empty if the disk does not record it.
+    #[serde(rename = "volumeUUID")]
+    pub volume_uuid: String,
+    /// Epoch of the last engine that it admitted; 0 if no engine has used it.
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub epoch: u64,
+    /// UUID of its head; empty if the volume was never reverted.
+    pub head: String,
+    /// UUID of the snapshot at which that head began.
+    pub head_of: String,
+    /// Description of the volume and of the replica's snapshots, as JSON.
+    pub description: String,
 }

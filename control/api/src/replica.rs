@@ -42,16 +42,15 @@ pub struct ReplicaSpec {
     #[x_kube(validation = Rule::new("self == oldSelf").message("volumeName cannot change"))]
     pub volume_name: String,
 
-    /// The node that holds it; empty until it has been scheduled. A copy does not move.
+    /// The node that holds it; empty until it has been scheduled. It changes only when the disk moves to another node.
     #[serde(default, rename = "nodeID", skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253))]
-    #[x_kube(validation = Rule::new("oldSelf == '' || self == oldSelf").message("nodeID cannot change once it is set"))]
     pub node_id: String,
 
-    /// The disk that holds it, by its name on the node; empty until it has been scheduled.
+    /// The disk that holds it, by its name on the node; empty until it has been scheduled. It changes only when the disk is
+    /// imported under another name.
     #[serde(default, rename = "diskID", skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253))]
-    #[x_kube(validation = Rule::new("oldSelf == '' || self == oldSelf").message("diskID cannot change once it is set"))]
     pub disk_id: String,
 
     /// The largest volume that it is to have room for, in bytes. How large the volume is, its record says.
@@ -71,6 +70,11 @@ pub struct ReplicaSpec {
     #[schemars(length(max = 36))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("copyOf cannot change"))]
     pub copy_of: String,
+
+    /// The unmanaged lvol of its disk that became its data; see `spec.adoption.lvol` of the Volume.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub adopt_lvol: String,
 
     /// Whether it should run.
     #[serde(default)]
@@ -123,6 +127,10 @@ pub struct ReplicaStatus {
     /// What is known of it.
     #[serde(default)]
     pub current_state: InstanceState,
+
+    /// UUID of the lvstore in which it last ran. The replica follows this lvstore when the disk moves.
+    #[serde(default, rename = "diskUUID", skip_serializing_if = "String::is_empty")]
+    pub disk_uuid: String,
 
     /// Where an engine connects.
     #[serde(default, skip_serializing_if = "Option::is_none")]

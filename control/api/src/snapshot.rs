@@ -71,6 +71,11 @@ pub struct SnapshotSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 256))]
     pub description: String,
+
+    /// Set by adoption: the UUID of a snapshot that the replicas already hold. No new snapshot is taken for this object.
+    #[serde(default, rename = "adoptedUUID", skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 36))]
+    pub adopted_uuid: String,
 }
 
 /// What the snapshot is.

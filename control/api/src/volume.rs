@@ -79,7 +79,8 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'").message("engineImage needs a process for the volume alone: isolation cannot be node"),
     validation = Rule::new("self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)").message("hostSecrets needs frontend: nvmf; who may use another one is up to the permissions of its file"),
     validation = Rule::new("self.dataLocality != 'strict-local' || self.numberOfReplicas == 1").message("dataLocality strict-local needs numberOfReplicas: 1"),
-    validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change: it is what the volume began as")
+    validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change: it is what the volume began as"),
+    validation = Rule::new("has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) || self.adoption == oldSelf.adoption)").message("adoption cannot be added, changed or removed")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeSpec {
@@ -92,6 +93,10 @@ pub struct VolumeSpec {
     /// What the volume begins as; absent when it begins empty. It cannot change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<VolumeSource>,
+
+    /// If set, the volume is made from data that is already on disks, and never begins empty. It cannot change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adoption: Option<Adoption>,
 
     /// How many copies to keep, 1 to 20.
     #[serde(default = "default_number_of_replicas")]
@@ -222,6 +227,7 @@ impl VolumeSpec {
         Self {
             size,
             source: None,
+            adoption: None,
             number_of_replicas: default_number_of_replicas(),
             frontend: Frontend::default(),
             node_id: String::new(),
@@ -258,6 +264,48 @@ fn default_number_of_replicas() -> u32 {
 
 fn default_min_in_sync() -> u32 {
     1
+}
+
+/// The existing data from which a volume is made: by default, the orphaned replicas of a volume with the same name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Adoption {
+    /// UUID of the volume as hosts see it. Orphans that record another UUID are left alone. Defaults to the object's UID.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 36), pattern(r"^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"))]
+    pub uuid: String,
+
+    /// An unmanaged lvol that becomes the first replica instead. `size` is raised to the size of the lvol.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lvol: Option<LvolReference>,
+}
+
+/// An lvol on a disk of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct LvolReference {
+    /// Name of the node.
+    #[schemars(length(min = 1, max = 63))]
+    pub node: String,
+    /// Name of the disk on that node.
+    #[schemars(length(min = 1, max = 63))]
+    pub disk: String,
+    /// Name of the lvol.
+    #[schemars(length(min = 1, max = 63))]
+    pub name: String,
+}
+
+impl Volume {
+    /// UUID of the volume's namespace, as hosts see it.
+    pub fn uuid(&self) -> &str {
+        let adopted = self.spec.adoption.as_ref().map(|adoption| adoption.uuid.as_str());
+        adopted.filter(|uuid| !uuid.is_empty()).or(self.metadata.uid.as_deref()).unwrap_or_default()
+    }
+
+    /// Whether the volume is being adopted and has no membership record yet. Until then none of its data is deleted.
+    pub fn is_adopting(&self) -> bool {
+        self.spec.adoption.is_some() && self.status.as_ref().is_none_or(|status| status.config.is_none())
+    }
 }
 
 /// What a new volume begins as.

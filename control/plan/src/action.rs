@@ -17,7 +17,8 @@ use addax_api::access::{Frontend, Terms};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{
-    Engine, InstanceManager, Node, Orphan, Replica, ReplicaAddress, Setting, Snapshot, VolumeAttachment, VolumeConfig,
+    Engine, InstanceManager, Node, Orphan, Replica, ReplicaAddress, Setting, Snapshot, Volume, VolumeAttachment,
+    VolumeConfig,
 };
 use jiff::Timestamp;
 use serde_json::Value;
@@ -28,7 +29,7 @@ use crate::observed::DiskWish;
 /// The kinds that plans are made for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// See [`addax_api::Volume`].
+    /// See [`Volume`].
     Volume,
     /// See [`VolumeAttachment`].
     VolumeAttachment,
@@ -139,6 +140,8 @@ pub struct ObjectRef {
 /// An object to create. `metadata` holds name, namespace, labels, finalizers and owner references.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Object {
+    /// A volume that is adopted.
+    Volume(Box<Volume>),
     /// A Volume's attachment.
     VolumeAttachment(VolumeAttachment),
     /// An engine.
@@ -161,6 +164,7 @@ impl Object {
     /// Names the object.
     pub fn key(&self) -> Key {
         match self {
+            Object::Volume(o) => Key::new(Kind::Volume, &o.name_any()),
             Object::VolumeAttachment(o) => Key::new(Kind::VolumeAttachment, &o.name_any()),
             Object::Engine(o) => Key::new(Kind::Engine, &o.name_any()),
             Object::Replica(o) => Key::new(Kind::Replica, &o.name_any()),
@@ -263,6 +267,11 @@ pub enum AgentCall {
         /// The disk's name on the node.
         disk: String,
     },
+    /// Forget a disk together with the replicas on it, whose data stays.
+    ReleaseDisk {
+        /// The disk's name on the node.
+        disk: String,
+    },
     /// Start a replica, or make one that runs larger.
     StartReplica {
         /// The replica.
@@ -278,6 +287,15 @@ pub enum AgentCall {
         create: bool,
         /// What the data begins as, on the same disk, or by a copy when no replica is named; `None` for empty.
         source: Option<ReplicaSource>,
+        /// The unmanaged lvol that becomes the data; empty for none.
+        adopt_lvol: String,
+    },
+    /// Store the description of a replica's volume on the replica's disk.
+    SetReplicaDescription {
+        /// The replica.
+        name: String,
+        /// The description as JSON.
+        description: String,
     },
     /// Stop a replica; its data stays.
     StopReplica {
@@ -503,6 +521,8 @@ pub enum CallTarget {
     Disk(String),
     /// A replica, by its name.
     Replica(String),
+    /// The volume description on a replica, by the replica's name.
+    Description(String),
     /// The engine of a volume, by the volume's name.
     Engine(String),
     /// A replica of a volume's engine: the volume's and the replica's name.
@@ -527,7 +547,10 @@ impl AgentCall {
     /// What the call is about.
     pub fn target(&self) -> CallTarget {
         match self {
-            AgentCall::PutDisk { disk, .. } | AgentCall::RemoveDisk { disk } => CallTarget::Disk(disk.clone()),
+            AgentCall::PutDisk { disk, .. } | AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => {
+                CallTarget::Disk(disk.clone())
+            }
+            AgentCall::SetReplicaDescription { name, .. } => CallTarget::Description(name.clone()),
             AgentCall::StartReplica { name, .. }
             | AgentCall::StopReplica { name }
             | AgentCall::DeleteReplica { name, .. } => CallTarget::Replica(name.clone()),

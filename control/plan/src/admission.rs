@@ -66,6 +66,16 @@ impl Request<'_> {
         if self.new.is_null() {
             return loss(self.old, other);
         }
+        let is_moved = |field: &str| {
+            !text(&self.old["spec"][field]).is_empty() && self.old["spec"][field] != self.new["spec"][field]
+        };
+        if self.new["kind"] == "Replica"
+            && self.field_manager != FIELD_MANAGER
+            && (is_moved("nodeID") || is_moved("diskID"))
+        {
+            let why = "spec.nodeID and spec.diskID cannot be edited; a replica follows its disk when that is imported elsewhere";
+            return Some(why.to_owned());
+        }
         let known = if self.old.is_null() { Vec::new() } else { faults(self.old, other) };
         faults(self.new, other).into_iter().find(|fault| self.field_manager != FIELD_MANAGER && !known.contains(fault))
     }
@@ -117,7 +127,8 @@ fn bad_disks(node: &Node) -> Vec<String> {
         if disk.nvme.is_none() && !place.starts_with('/') {
             faults.push(format!("spec.disks[{name}].path: '{place}' must be absolute"));
         }
-        if let Some((twin, _)) = node.spec.disks.iter().find(|(other, twin)| *other < name && twin.place() == place) {
+        let mut in_use = node.spec.disks.iter().filter(|(_, twin)| !twin.released && !disk.released);
+        if let Some((twin, _)) = in_use.find(|(other, twin)| *other < name && twin.place() == place) {
             faults.push(format!("spec.disks[{name}]: '{place}' is also disk {twin}; a device can be one disk only"));
         }
         let found = node.status.as_ref().and_then(|status| status.disk_status.get(name));
@@ -207,6 +218,14 @@ mod tests {
         let cases =
             [volume("v", &["x"]), volume("v", &["x", "y"]), volume("v", &["x"]).deleting(), volume("w", &["x"])];
         assert_eq!(cases.map(is_refused), [true, false, false, false]);
+    }
+
+    #[test]
+    fn only_a_manager_moves_a_replica() {
+        let [old, new] = ["n1", "n2"].map(|node| object("Replica", json!({"nodeID": node, "diskID": "d"})));
+        let refusal = |field_manager| Request { old: &old, new: &new, field_manager }.refusal(&Value::Null);
+        assert!(refusal("kubectl").unwrap().contains("follows its disk"));
+        assert_eq!(refusal(FIELD_MANAGER), None);
     }
 
     #[test]

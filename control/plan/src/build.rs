@@ -75,6 +75,39 @@ impl Observed {
         self
     }
 
+    /// Lets the managers of all live nodes reconcile until nothing changes. Returns the calls that they then make, by node.
+    pub(crate) fn settle(&mut self) -> Vec<(String, AgentCall)> {
+        for _ in 0..30 {
+            let (mut asked, mut has_changed) = (Vec::new(), false);
+            for node in self.live_nodes(at(0)).map(str::to_owned).collect::<Vec<_>>() {
+                *self = self.clone().me(&node);
+                for key in
+                    crate::related::everything(self).iter().filter(|key| key.kind != crate::action::Kind::Setting)
+                {
+                    for action in crate::plan(self, key, at(0)) {
+                        apply(self, &action, at(0));
+                        match action {
+                            Action::Agent { node, call } => asked.push((node, call)),
+                            Action::Confirm { .. } | Action::Event { .. } | Action::RequeueAt(_) => {}
+                            _ => has_changed = true,
+                        }
+                    }
+                }
+            }
+            if !has_changed {
+                return asked;
+            }
+        }
+        panic!("the objects keep changing");
+    }
+
+    /// Changes an object as a user would.
+    pub(crate) fn edit<K: Tabled + Clone>(&mut self, name: &str, change: impl FnOnce(&mut K)) {
+        let mut object = K::table(self).get(name).unwrap().clone();
+        change(&mut object);
+        K::table_mut(self).put(Arc::new(object));
+    }
+
     /// The snapshot after the actions on the API; calls of agents do nothing here.
     pub(crate) fn apply(&self, actions: &[Action]) -> Self {
         let mut after = self.clone();
@@ -234,6 +267,7 @@ impl AgentBuilder {
             snapshots: Some(BTreeMap::new()),
             copied: Default::default(),
             copying: None,
+            label: None,
             data_plane_instance: "p1".to_owned(),
             changed_at: at(0),
         };
@@ -673,6 +707,7 @@ fn create(observed: &mut Observed, object: &Object) {
         }};
     }
     match object {
+        Object::Volume(o) => put!(volumes, **o),
         Object::VolumeAttachment(o) => put!(attachments, o),
         Object::Engine(o) => put!(engines, o),
         Object::Replica(o) => put!(replicas, o),

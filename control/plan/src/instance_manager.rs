@@ -40,6 +40,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
                 more.extend(engine_image::deploy(observed, node, agent, now));
                 more.extend(upgrade::step(observed, node, agent, status, now));
                 more.extend(orphan::find(observed, node, agent));
+                more.extend(crate::node::moves::follow(observed, node, agent));
                 more.extend(support_bundle::contribute(observed, node));
             }
         }

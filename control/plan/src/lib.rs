@@ -16,9 +16,11 @@
 
 pub mod action;
 pub mod admission;
+pub mod adoption;
 pub mod attachment;
 mod balance;
 mod chain;
+mod description;
 pub mod engine;
 mod engine_image;
 mod evict;

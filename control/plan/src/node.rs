@@ -4,8 +4,8 @@
 //! successor writes it), AgentDown when only the agent is silent.
 //!
 //! *Flow.* The agent is told every disk of the spec, with the lvstore that was first seen under its name, and to forget
-//! those that the spec has no more; what it finds goes into the status. A name that has got another device since is first
-//! forgotten with the old one.
+//! those that the spec has no more; what it finds goes into the status. A name that was removed and declared again with
+//! another device is first forgotten with the old one. Disks that move are handled in [`moves`].
 //!
 //! *Invariants.* An idle node causes no writes. Free space is exact; the agent limits how often it reports a change.
 //! Once an lvstore stands in the status, another one never takes its place, as long
@@ -14,6 +14,7 @@
 //! at, unless the claim of this one comes first (see [`twin`]).
 
 mod events;
+pub(crate) mod moves;
 
 use addax_api::condition;
 use addax_api::node::{
@@ -40,6 +41,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut new = old.clone();
     let (ready, reason, message) = readiness(observed, name, now);
     kubernetes::mirror(observed, &mut new);
+    moves::correct_spec(observed, &mut new);
     let is_cordoned = new.is_cordoned();
     let schedulable = ready && new.spec.allow_scheduling && !is_cordoned;
     let status = new.status.get_or_insert_default();
@@ -74,62 +76,78 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let in_kubernetes = kubernetes::step(observed, &mut new, now);
     let mut actions = write::patches(old, &new);
     actions.extend(events::of(old, &new));
-    if let Some(agent) = observed.agent(name).filter(|_| ready) {
-        actions.extend(ask(observed, agent, old, &new, now));
+    if let Some(agent) = observed.agent(name) {
+        actions.extend(ask(observed, agent, (old, &new), ready, now));
     }
     actions.extend(in_kubernetes);
     actions
 }
 
-/// The calls that bring the agent's disks to what is wanted.
-fn ask(observed: &Observed, agent: &AgentView, old: &Node, new: &Node, now: Timestamp) -> Vec<Action> {
+/// The calls that bring the agent's disks to what is wanted. The agent of a node that is not `ready` only releases disks.
+fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready: bool, now: Timestamp) -> Vec<Action> {
     let name = new.name_any();
     let known = |node: &Node, disk: &str| {
         let status = node.status.as_ref().and_then(|status| status.disk_status.get(disk));
         status.map(|disk| disk.disk_uuid.clone()).unwrap_or_default()
     };
-    let put = new.spec.disks.iter().filter_map(|(disk, spec)| {
+    let put = new.spec.disks.iter().filter(|(_, spec)| ready || spec.released).filter_map(|(disk, spec)| {
         let seen = agent.disks.get(disk);
-        let forget = || Some(AgentCall::RemoveDisk { disk: disk.clone() });
-        let uuid = known(new, disk);
-        if twin(observed, &name, disk, spec, &uuid).is_some() {
-            return seen.and_then(|_| forget());
+        let forget = || seen.map(|_| moves::give_up(agent, disk, true));
+        if spec.released {
+            return forget().filter(|_| moves::release_obstacle(observed, &name, disk).is_none());
         }
-        if seen.is_some_and(|seen| !is_same_place(spec, &seen.wish)) {
+        let uuid = known(new, disk);
+        // The agent may remember an lvstore that this Node object does not, for example after the object was deleted.
+        let remembered = seen.filter(|seen| uuid.is_empty() && seen.reason != DISK_FOUND).map(|seen| &seen.uuid);
+        if twin(observed, &name, disk, spec, remembered.unwrap_or(&uuid)).is_some() {
+            return forget();
+        }
+        let status = new.status.as_ref().and_then(|status| status.disk_status.get(disk));
+        if status.is_some_and(|status| is_replaced(spec, status, seen)) {
             return forget();
         }
         // What is only about to be written may not come to stand: another node may have it by then.
         let wish = wish(spec, if known(old, disk) == uuid { uuid } else { String::new() });
         seen.is_none_or(|seen| seen.wish != wish).then(|| AgentCall::PutDisk { disk: disk.clone(), wish })
     });
-    let unwanted = agent.disks.keys().filter(|disk| !new.spec.disks.contains_key(*disk));
-    let remove = unwanted.map(|disk| AgentCall::RemoveDisk { disk: disk.clone() });
+    let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
+    let is_unused = |disk: &str| observed.replicas.promised(&name, disk).next().is_none();
+    let remove = unwanted.map(|disk| moves::give_up(agent, disk, is_unused(disk)));
     put.chain(remove).map(|call| agent.ask(&name, call, now)).collect()
 }
 
-/// The node that has the lvstore `uuid` too, or has the same remote namespace, so that this one may not use the disk.
+/// Node and name of the disk that has the lvstore `uuid` too, or the same remote namespace, so that this one may not be used.
 ///
 /// Of several that declare a namespace the one whose lvstore is known may use it, else the first by name.
-fn twin(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, uuid: &str) -> Option<String> {
-    let is_known = |node: &Node, disk: &str| {
-        let status = node.status.as_ref().and_then(|status| status.disk_status.get(disk));
+fn twin<'a>(
+    observed: &'a Observed,
+    node: &str,
+    disk: &str,
+    spec: &'a DiskSpec,
+    uuid: &'a str,
+) -> Option<(&'a str, &'a str)> {
+    let is_known = |(node, disk): (&str, &str)| {
+        let status = observed.nodes.get(node).and_then(|node| node.status.as_ref()?.disk_status.get(disk));
         status.is_some_and(|status| !status.disk_uuid.is_empty())
     };
-    let me_known = observed.nodes.get(node).is_some_and(|me| is_known(me, disk));
-    let mut others = observed.nodes.iter().filter(|other| other.name_any() != node);
-    let found = others.find(|other| {
-        let stores = other.status.iter().flat_map(|status| status.disk_status.values());
-        let comes_first =
-            |known: bool| (known, me_known) == (true, false) || (known == me_known && other.name_any().as_str() < node);
-        let has_store = stores.into_iter().any(|status| !uuid.is_empty() && status.disk_uuid == uuid);
-        let is_far = |theirs: &DiskSpec| match (&theirs.nvme, &spec.nvme) {
-            (Some(theirs), Some(ours)) => (&theirs.nqn, theirs.nsid) == (&ours.nqn, ours.nsid),
-            _ => false,
-        };
-        let mut far = other.spec.disks.iter().filter(|(_, theirs)| is_far(theirs));
-        (has_store && comes_first(true)) || far.any(|(theirs, _)| comes_first(is_known(other, theirs)))
+    let is_far = move |theirs: &DiskSpec| match (&theirs.nvme, &spec.nvme) {
+        (Some(far), Some(ours)) => (&far.nqn, far.nsid) == (&ours.nqn, ours.nsid) && !theirs.released,
+        _ => false,
+    };
+    let far = observed.nodes.entries().filter(|(other, _)| *other != node).flat_map(|(name, other)| {
+        other.spec.disks.iter().filter(move |(_, theirs)| is_far(theirs)).map(move |(disk, _)| (name, disk.as_str()))
     });
-    found.map(ResourceExt::name_any)
+    let own = (!is_known((node, disk)), (node, disk));
+    moves::claims(observed, uuid).chain(far).find(|other| (!is_known(*other), *other) < own)
+}
+
+/// Whether the agent still has the device of an earlier disk of this name, which was removed from the spec.
+fn is_replaced(spec: &DiskSpec, status: &DiskStatus, held: Option<&AgentDisk>) -> bool {
+    was_leaving(status) && !spec.released && held.is_some_and(|held| !is_same_place(spec, &held.wish))
+}
+
+fn was_leaving(status: &DiskStatus) -> bool {
+    condition::get(&status.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DISK_REMOVING)
 }
 
 fn wish(spec: &DiskSpec, uuid: String) -> DiskWish {
@@ -191,10 +209,11 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     let agent = observed.agent(node);
     let held = agent.and_then(|agent| agent.disks.get(disk));
     let failure = agent.and_then(|agent| agent.failures.get(&CallTarget::Disk(disk.to_owned())));
-    let seen = held.filter(|held| is_same_place(spec, &held.wish));
-    let is_replaced = held.is_some() && seen.is_none();
-    let was_leaving = condition::get(&status.conditions, CONDITION_READY).is_some_and(|c| c.reason == DISK_REMOVING);
-    if is_replaced || (was_leaving && agent.is_some() && held.is_none()) {
+    let is_replaced = is_replaced(spec, status, held);
+    let obstacle = spec.released.then(|| moves::release_obstacle(observed, node, disk)).flatten();
+    let is_releasing = spec.released && obstacle.is_none();
+    let seen = held.filter(|_| !is_replaced && !is_releasing);
+    if is_replaced || (was_leaving(status) && agent.is_some() && held.is_none()) {
         // What is known is of a device that this name had before: it was taken out of the spec and forgotten.
         *status = DiskStatus { conditions: std::mem::take(&mut status.conditions), ..DiskStatus::default() };
     }
@@ -203,23 +222,26 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         _ => status.disk_uuid.clone(),
     };
     let refused = match (seen, failure) {
+        _ if is_releasing => Some(moves::release(observed, (node, disk), observed.is_alive(node, now), status)),
         _ if is_replaced => {
             let why =
                 failure.map_or("the agent is told to forget another device under this name", |f| f.message.as_str());
             Some((DISK_REMOVING, why.to_owned()))
         }
         _ if let Some(other) = twin(observed, node, disk, spec, &uuid) => {
-            let text =
-                format!("node '{other}' has this disk: remove it there first, with the node itself if that is gone");
-            Some((DISK_DUPLICATE, text))
+            Some((DISK_DUPLICATE, moves::duplicate(node, spec, other)))
         }
         (None, None) => Some((NO_DISK_INFO, "the agent has not told of this disk".to_owned())),
         (None, Some(failure)) => Some(("Refused", failure.message.clone())),
+        (Some(seen), _) if seen.reason == "NotEmpty" && seen.wish.create && !spec.create => {
+            Some(("Starting", "the disk is being imported".to_owned()))
+        }
         (Some(seen), _) if !seen.reason.is_empty() => {
             if seen.reason == DISK_FOUND {
                 status.disk_uuid.clone_from(&uuid);
             }
-            Some((seen.reason.as_str(), seen.message.clone()))
+            let rejected = failure.map(|f| format!("; the last change was refused: {}", f.message)).unwrap_or_default();
+            Some((seen.reason.as_str(), moves::with_remedy(observed, (node, disk), spec, seen) + &rejected))
         }
         (Some(seen), _) if !status.disk_uuid.is_empty() && status.disk_uuid != seen.uuid => {
             let (place, known) = (spec.place(), &status.disk_uuid);
@@ -228,6 +250,8 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         (Some(_), _) => None,
     };
     if let Some(seen) = seen {
+        status.place = moves::spec_of(seen).place();
+        status.found_uuid = seen.found_uuid.clone();
         status.device = seen.device.clone();
         status.fingerprint = seen.fingerprint.clone();
         if refused.is_none() {
@@ -239,19 +263,20 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     let (ready, reason, message) = match refused {
         Some((reason, message)) => (false, reason, message),
         None => {
-            (true, "Ready", failure.map(|f| format!("the last change was refused: {}", f.message)).unwrap_or_default())
+            let rejected = failure.map(|f| format!("the last change was refused: {}", f.message));
+            (true, "Ready", obstacle.or(rejected).unwrap_or_default())
         }
     };
     let conditions = &mut status.conditions;
     condition::set(conditions, CONDITION_READY, ready, reason, &message, now);
     // An imported lvstore of another kind is there to be counted, not to be used.
     let fits = status.block_size == BLOCK_SIZE;
-    let schedulable = ready && spec.allow_scheduling && fits;
+    let schedulable = ready && spec.allow_scheduling && !spec.released && fits;
     let message = match ready && !fits {
         true => format!("its lvols have blocks of {} bytes; copies need {BLOCK_SIZE}", status.block_size),
         false => message,
     };
-    let reason = match (ready, spec.allow_scheduling, spec.eviction_requested) {
+    let reason = match (ready, spec.allow_scheduling && !spec.released, spec.eviction_requested) {
         (true, ..) if !fits => "BlockSize",
         (false, ..) => reason,
         (_, false, true) => "Evicting",
@@ -431,6 +456,8 @@ mod tests {
         let old = old.apply(&plan(&old, "n1", at(0)));
         let mut new = old.clone();
         let mut changed = new.nodes.get("n1").unwrap().clone();
+        let conditions = &mut changed.status.as_mut().unwrap().disk_status.get_mut("d").unwrap().conditions;
+        condition::set(conditions, CONDITION_READY, false, DISK_REMOVING, "", at(0));
         changed.spec.disks.get_mut("d").unwrap().path = "/disks/other".to_owned();
         new.nodes.put(std::sync::Arc::new(changed));
         let actions = plan(&new, "n1", at(1));

@@ -19,6 +19,7 @@ use addax_api::engine::FailureCause;
 use addax_api::engine::Mode;
 use addax_api::integrity::Damage;
 use addax_api::node::{DiskSpec, DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
+use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
 use addax_api::{
@@ -212,6 +213,8 @@ pub struct AgentDisk {
     pub wish: DiskWish,
     /// UUID of its lvstore; empty when none was ever seen.
     pub uuid: String,
+    /// UUID of the lvstore that is on the device while the disk is not used; empty if there is none.
+    pub found_uuid: String,
     /// Name of its lvstore.
     pub lvstore: String,
     /// Identity of the device that is there.
@@ -273,6 +276,8 @@ pub struct AgentReplica {
     pub copied: BTreeSet<String>,
     /// The one that it is getting.
     pub copying: Option<SnapshotProgress>,
+    /// The state that it stores on its disk, without `volume_uuid`; `None` if its agent is too old to report it.
+    pub label: Option<ReplicaLabel>,
     /// The data-plane process that exports it.
     pub data_plane_instance: String,
     /// When this manager saw it change last.

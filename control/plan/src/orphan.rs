@@ -1,27 +1,35 @@
-//! Orphan: data of a replica without a Replica object is shown, and removed when somebody wants that.
+//! Orphan: data of a replica without a Replica object is shown, and adopted or removed on request.
 //!
 //! *Invariants* (consistency rule 22). What a record names, an operator has set aside, or a clone rests on is never removed.
 //! Without an operator's word data goes only by the record of a complete volume, which is read once more just before, and
-//! against which the agent holds what the replica itself knows.
+//! against which the agent holds what the replica itself knows. An earlier volume of the same name never counts as that volume.
 
-use addax_api::orphan::CONDITION_KEPT;
+use addax_api::description::VolumeDescription;
+use addax_api::orphan::{CONDITION_KEPT, ReplicaLabel};
 use addax_api::{InstanceState, NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
 use crate::action::{Action, AgentCall, CallTarget, DeleteBy, Object};
+use crate::adoption::FoundVolume;
 use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::replica::{is_discarded, judged_by, record_names};
 use crate::{source, volume, write};
 
+/// Whether a Replica object accounts for the data. During an adoption the orphan stays, because it carries the replica's label.
+fn is_claimed(observed: &Observed, name: &str) -> bool {
+    let volume = |replica: &Replica| observed.volumes.get(&replica.spec.volume_name);
+    observed.replicas.get(name).is_some_and(|replica| !volume(replica).is_some_and(addax_api::Volume::is_adopting))
+}
+
 /// Makes the objects for what the node's agent holds beside the Replicas.
 pub(crate) fn find(observed: &Observed, node: &str, agent: &AgentView) -> Vec<Action> {
-    let is_unknown = |name: &str| observed.replicas.get(name).is_none() && observed.orphans.get(name).is_none();
+    let is_unknown = |name: &str| !is_claimed(observed, name) && observed.orphans.get(name).is_none();
     let create = |(name, seen): (&String, &AgentReplica)| {
         let spec = OrphanSpec {
             volume_name: seen.volume.clone(),
             node_id: node.to_owned(),
             disk_id: seen.disk.clone(),
-            delete_data: false,
+            ..OrphanSpec::default()
         };
         let mut orphan = Orphan::new(name, spec);
         orphan.metadata.namespace = Some(NAMESPACE.to_owned());
@@ -36,13 +44,35 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     let node = old.spec.node_id.as_str();
     let agent = observed.agent(node);
     let seen = agent.and_then(|agent| agent.replicas.get(name));
-    let is_gone = if agent.is_some() { seen.is_none() } else { observed.nodes.get(node).is_none() };
-    if is_gone || observed.replicas.get(name).is_some() {
+    let is_gone = match agent {
+        Some(_) => seen.is_none_or(|seen| seen.disk != old.spec.disk_id),
+        None => observed
+            .nodes
+            .get(node)
+            .is_none_or(|node| node.spec.disks.get(&old.spec.disk_id).is_none_or(|disk| disk.released)),
+    };
+    if is_gone || is_claimed(observed, name) {
         return vec![Action::Delete { object: old.reference() }];
     }
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    if let Some(label) = seen.and_then(read_label) {
+        status.label = Some(label);
+    }
+    status.size = seen.map_or(status.size, |seen| seen.size_bytes);
     let mut more = Vec::new();
+    if std::mem::take(&mut new.spec.adopt) && observed.volumes.get(&old.spec.volume_name).is_none() {
+        let uuid = old.status.as_ref().and_then(|status| status.label.as_ref()).map(|label| label.volume_uuid.as_str());
+        let found = uuid.map(|uuid| {
+            FoundVolume::of(observed.orphans.of_volume(&old.spec.volume_name), &old.spec.volume_name, uuid)
+        });
+        // The request is reset by the next reconcile, which finds the volume.
+        if let Some(found) = found {
+            return vec![Action::Create(Box::new(Object::Volume(Box::new(found.volume()))))];
+        }
+    }
     let (reason, message) =
-        match agent.zip(seen).map(|(agent, seen)| (agent, seen, judge(observed, old, &seen.volume, now))) {
+        match agent.zip(seen).map(|(agent, seen)| (agent, seen, judge(observed, &new, &seen.volume, now))) {
             None => ("NodeDown", format!("node {node} does not answer")),
             Some((_, _, Fate::Stays(reason, message))) => (reason, message),
             Some((_, _, Fate::GoesAt(due))) => {
@@ -63,13 +93,19 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
                 ("AgentRefused", failure.map(|failure| failure.message.clone()).unwrap_or_default())
             }
         };
-    let mut new = old.clone();
     // A wish that stood would be carried out when nobody thinks of it any more.
     new.spec.delete_data &= reason == "AgentRefused";
     let status = new.status.get_or_insert_default();
-    status.size = seen.map_or(status.size, |seen| seen.size_bytes);
     condition::set(&mut status.conditions, CONDITION_KEPT, true, reason, &message, now);
     [write::patches(old, &new), more].concat()
+}
+
+/// The label of a running replica, with only those snapshots in its description that the replica has.
+fn read_label(seen: &AgentReplica) -> Option<ReplicaLabel> {
+    let label = seen.label.as_ref().filter(|_| seen.state == addax_api::InstanceState::Running)?;
+    let (mut description, lvols) = (VolumeDescription::parse(&label.description), seen.snapshots.as_ref()?);
+    description.snapshots.retain(|uuid, _| lvols.contains_key(uuid));
+    Some(ReplicaLabel { description: description.to_json(), volume_uuid: description.uuid, ..label.clone() })
 }
 
 enum Fate {
@@ -84,6 +120,11 @@ fn judge(observed: &Observed, orphan: &Orphan, of: &str, now: Timestamp) -> Fate
     if volume.is_some_and(|volume| record_names(volume, &name) || is_discarded(volume, &name)) {
         return Fate::Stays("InUse", format!("the status of volume {of} names it"));
     }
+    let uuid = orphan.status.as_ref().and_then(|status| status.label.as_ref()).map(|label| label.volume_uuid.as_str());
+    let is_of_other = uuid.is_some_and(|uuid| !uuid.is_empty() && volume.is_some_and(|volume| volume.uuid() != uuid));
+    if !is_of_other && volume.is_some_and(addax_api::Volume::is_adopting) {
+        return Fate::Stays("Adopting", format!("volume {of} is being adopted; see `addax volume show {of}`"));
+    }
     if let Some(message) = source::keeps(observed, &name) {
         return Fate::Stays("Cloned", message);
     }
@@ -91,6 +132,16 @@ fn judge(observed: &Observed, orphan: &Orphan, of: &str, now: Timestamp) -> Fate
         return Fate::Goes(None);
     }
     let by_hand = format!("`addax orphan delete {name}` removes it");
+    if volume.is_none() {
+        let adopt =
+            format!("it may be all that is left of volume {of}; `addax volume adopt {of}` recreates the volume");
+        return Fate::Stays("NoRecord", format!("{adopt}, and {by_hand}"));
+    }
+    if is_of_other || uuid == Some("") {
+        let is = if is_of_other { "belongs" } else { "may belong" };
+        let adopt = format!("`addax volume adopt {of}` recreates that volume when the name is free");
+        return Fate::Stays("OtherVolume", format!("it {is} to an earlier volume named {of}; {adopt}, and {by_hand}"));
+    }
     let trusted = volume.filter(|volume| volume::held(volume).is_none());
     let Some((volume, by)) = trusted.and_then(|volume| Some((volume, judged_by(volume, &name)?))) else {
         return Fate::Stays("NoRecord", format!("it may be all that is left of volume {of}; {by_hand}"));

@@ -62,7 +62,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
         Kind::Volume => {
             keys.extend(of_volume(observed, name).into_iter().chain(snapshots_of(observed, name)));
             keys.extend(recurring::waiting_for(observed, name));
-            keys.extend(orphans_of(observed, name));
+            keys.extend(orphans_of(observed, name).chain(releasing(observed, name)));
+            keys.extend(observed.volumes.get(name).filter(|volume| volume.is_adopting()).map(|_| own_agent()));
             let image =
                 observed.volumes.get(name).map(|volume| &volume.spec.engine_image).filter(|image| !image.is_empty());
             keys.extend(image.map(|image| Key::new(Kind::EngineImage, image)));
@@ -105,7 +106,11 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             all_of(observed, Kind::EngineImage).into_iter().chain([Key::new(Kind::Setting, DEFAULT_ENGINE_IMAGE)]),
         ),
         Kind::EngineImage => keys.extend(owned::<Volume>(observed).chain([own_agent()])),
-        Kind::Orphan | Kind::SupportBundle => keys.extend([own_agent()]),
+        Kind::Orphan => {
+            let volume = observed.orphans.get(name).map(|orphan| Key::new(Kind::Volume, &orphan.spec.volume_name));
+            keys.extend(volume.into_iter().chain([own_agent()]));
+        }
+        Kind::SupportBundle => keys.extend([own_agent()]),
         Kind::Setting => keys.extend(everything(observed)),
         // The next one in line, the one after it, replicas that are to delete it, and a volume that waits for its end.
         Kind::Snapshot => {
@@ -166,6 +171,15 @@ fn waiting_for_disks(observed: &Observed) -> impl Iterator<Item = Key> {
         disks.any(|disk| condition::get(&disk.conditions, CONDITION_READY).is_some_and(|c| c.reason == DISK_DUPLICATE))
     };
     observed.nodes.iter().filter(waits).map(|node| Key::new(Kind::Node, &node.reference().name))
+}
+
+/// The nodes on which the release of a disk may wait for the volume.
+fn releasing<'a>(observed: &'a Observed, volume: &str) -> impl Iterator<Item = Key> + use<'a> {
+    let is_released = |replica: &&Replica| {
+        let node = observed.nodes.get(&replica.spec.node_id);
+        node.and_then(|node| node.spec.disks.get(&replica.spec.disk_id)).is_some_and(|disk| disk.released)
+    };
+    observed.replicas.of_volume(volume).filter(is_released).map(|replica| Key::new(Kind::Node, &replica.spec.node_id))
 }
 
 fn orphans_of(observed: &Observed, volume: &str) -> impl Iterator<Item = Key> {

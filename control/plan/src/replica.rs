@@ -23,7 +23,7 @@ use jiff::Timestamp;
 use crate::action::{Action, AgentCall, CallTarget, DeleteBy};
 use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::volume::is_purging;
-use crate::{chain, snapshot, source, write};
+use crate::{chain, description, snapshot, source, write};
 
 /// How long a replica that its agent calls broken is left before it is started again, in seconds.
 const RESTART_AFTER_SECONDS: i64 = 5;
@@ -81,7 +81,11 @@ impl Pass<'_> {
             return Vec::new();
         };
         status.instance_manager_name = self.replica.spec.node_id.clone();
-        let seen = agent.replicas.get(self.name);
+        let lvstore = |seen: &AgentReplica| agent.disks.get(&seen.disk).map_or("", |disk| disk.uuid.as_str());
+        // Data of this name in another lvstore is a duplicate that was made by other means.
+        let is_own =
+            |seen: &&AgentReplica| status.disk_uuid.is_empty() || ["", &status.disk_uuid].contains(&lvstore(seen));
+        let seen = agent.replicas.get(self.name).filter(is_own);
         let failure = agent.failures.get(&CallTarget::Replica(self.name.to_owned()));
         status.current_state = match (seen, failure) {
             (Some(seen), _) => seen.state,
@@ -101,9 +105,16 @@ impl Pass<'_> {
             status.fresh = Some(seen.fresh);
             status.size = seen.size_bytes;
             status.allocated_bytes = seen.allocated_bytes;
-            status.source.clone_from(&seen.source);
+            status.disk_uuid = lvstore(seen).to_owned();
+            // An agent that has derived the replica from its lvols may not know the source.
+            if status.source.is_empty() {
+                let is_adopted = self.volume().is_some_and(|volume| volume.spec.adoption.is_some());
+                status.source = source::first(self.replica).filter(|_| is_adopted).unwrap_or(&seen.source).to_owned();
+            }
         }
         let message = match (seen, failure) {
+            // The start was not needed: the agent has found the replica on its disk since.
+            (Some(seen), _) if seen.state == InstanceState::Running && self.ask(Some(seen)).is_empty() => "",
             (_, Some(failure)) => failure.message.as_str(),
             (Some(seen), None) => seen.message.as_str(),
             (None, None) => "",
@@ -119,6 +130,7 @@ impl Pass<'_> {
                 if actions.iter().all(|action| !matches!(action, Action::Agent { .. })) {
                     actions.extend(chain::next(self.observed, self.replica, agent, self.now));
                 }
+                actions.extend(description::update(self.observed, self.replica, agent, self.now));
                 actions
             }
         }
@@ -175,12 +187,15 @@ impl Pass<'_> {
         // Without the Volume object nobody can say that no record names this replica.
         let unnamed =
             self.volume().is_some_and(|volume| !record_names(volume, self.name) && !is_discarded(volume, self.name));
+        // An adopted replica has data, even if its agent has not reported it yet.
+        let is_new = !self.volume().is_some_and(Volume::is_adopting) || !spec.adopt_lvol.is_empty();
         self.call(AgentCall::StartReplica {
+            adopt_lvol: spec.adopt_lvol.clone(),
             name: self.name.to_owned(),
             volume: spec.volume_name.clone(),
             disk: spec.disk_id.clone(),
             size_bytes: spec.size,
-            create: !reported && unnamed,
+            create: !reported && unnamed && is_new,
             source: source::first(self.replica).map(|snapshot| ReplicaSource {
                 // Without a replica it is copied from wherever it is.
                 replica: spec.sources.first().map(|source| source.replica.clone()).unwrap_or_default(),
@@ -225,7 +240,7 @@ impl Pass<'_> {
 
     fn verdict(&self) -> Removal<'_> {
         let node = self.replica.spec.node_id.as_str();
-        let Some(volume) = self.volume() else {
+        let Some(volume) = self.volume().filter(|volume| !volume.is_adopting()) else {
             return Removal::Keep;
         };
         if record_names(volume, self.name) && !is_being_deleted_for_good(volume) {
@@ -317,6 +332,7 @@ mod tests {
             size_bytes: 1 << 20,
             create,
             source: None,
+            adopt_lvol: String::new(),
         }
     }
 

@@ -202,7 +202,8 @@ impl World {
                 self.agent(node).disks.entry(disk.clone()).or_default().wish = wish.clone();
                 Ok(())
             }
-            AgentCall::RemoveDisk { disk } => self.remove_disk(node, disk),
+            AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => self.remove_disk(node, disk),
+            AgentCall::SetReplicaDescription { .. } => Err("the modeled agent stores no descriptions"),
             AgentCall::StartReplica { name, create, size_bytes, source, .. } => {
                 self.start_replica(node, name, (*create, *size_bytes), source.as_ref())
             }

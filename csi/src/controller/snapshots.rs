@@ -206,7 +206,7 @@ impl Controller {
     }
 
     async fn take_one(&self, Wish { name, volume }: &Wish, purpose: Purpose<'_>) -> Result<()> {
-        let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: volume.clone(), description: String::new() });
+        let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: volume.clone(), ..SnapshotSpec::default() });
         snapshot.labels_mut().extend(purpose.labels());
         snapshot.labels_mut().insert(LABEL_VOLUME.to_owned(), volume.clone());
         let (mut snapshot, patience) = (self.objects.create(&snapshot).await?, Patience::new());

@@ -8,8 +8,8 @@ use crate::capability::FileSystem;
 
 /// Bytes at the start of a device in which the known signatures lie.
 pub const SIGNATURES: usize = 128 << 10;
-/// Bytes at the start of a device that are zero when it is blank.
-pub const BLANK_HEAD: u64 = 4 << 20;
+/// Bytes at the start of a device that are zero when it is blank. The data of an adopted Mayastor replica begins at 5 MiB.
+pub const BLANK_HEAD: u64 = 8 << 20;
 /// The same at its end, where RAID and partition tables keep theirs.
 pub const BLANK_TAIL: u64 = 1 << 20;
 

@@ -6,7 +6,7 @@
 //! *Invariants.* Messages name the field or object, the value and what is allowed.
 
 use crate::rpc::RpcError;
-use crate::state::{StateError, slots::SlotsError};
+use crate::state::slots::SlotsError;
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,22 +61,9 @@ impl From<RpcError> for AgentError {
     }
 }
 
-impl From<StateError> for AgentError {
-    fn from(error: StateError) -> Self {
-        match error {
-            StateError::Slots(error) => error.into(),
-            StateError::Io { .. } => Self::Internal(error.to_string()),
-            _ => Self::Damaged(error.to_string()),
-        }
-    }
-}
-
 impl From<SlotsError> for AgentError {
     fn from(error: SlotsError) -> Self {
-        match error {
-            SlotsError::Corrupt { .. } => Self::Damaged(error.to_string()),
-            SlotsError::Io { .. } => Self::Internal(error.to_string()),
-        }
+        Self::Internal(error.to_string())
     }
 }
 

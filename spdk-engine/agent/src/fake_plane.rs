@@ -58,11 +58,12 @@ pub(crate) struct FakeMirror {
 }
 
 /// An lvol on a fake disk.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct FakeLvol {
     pub(crate) uuid: String,
     pub(crate) size: u64,
     pub(crate) clusters: u64,
+    pub(crate) label: String,
 }
 
 /// An lvstore on a fake disk.
@@ -511,8 +512,14 @@ const STARTUP_METHODS: &[&str] = &[
     "bdev_nvme_set_options",
     "nvmf_set_max_subsystems",
 ];
-const OWN_METHODS: &[&str] =
-    &["bdev_uring_create", "bdev_uring_delete", "addax_get_info", "addax_mirror_create", "addax_wait_events"];
+const OWN_METHODS: &[&str] = &[
+    "bdev_uring_create",
+    "bdev_uring_delete",
+    "addax_get_info",
+    "addax_mirror_create",
+    "addax_wait_events",
+    "addax_lvol_set_label",
+];
 
 impl FakeState {
     /// A mirror asks for a swap.
@@ -702,6 +709,7 @@ impl FakeState {
                 for store in self.bases.values().filter_map(|path| disks.get(path)) {
                     all.extend(store.lvols.iter().map(|(name, lvol)| {
                         json!({"name": name, "uuid": lvol.uuid, "num_allocated_clusters": lvol.clusters,
+                            "is_snapshot": name.contains("-snap-"),
                             "lvs": {"uuid": store.uuid, "name": store.name}})
                     }));
                 }
@@ -711,7 +719,7 @@ impl FakeState {
                 let store = disks.values_mut().find(|store| params["uuid"] == json!(store.uuid)).ok_or_else(absent)?;
                 let uuid = uuid::Uuid::new_v4().to_string();
                 let size = params["size_in_mib"].as_u64().unwrap() << 20;
-                let lvol = FakeLvol { uuid: uuid.clone(), size, clusters: 0 };
+                let lvol = FakeLvol { uuid: uuid.clone(), size, clusters: 0, ..FakeLvol::default() };
                 match store.lvols.insert(params["lvol_name"].as_str().unwrap().to_owned(), lvol) {
                     None => Ok(json!(uuid)),
                     Some(_) => Err((-17, "File exists".to_owned())),
@@ -727,7 +735,7 @@ impl FakeState {
                     return Err((-17, "File exists".to_owned()));
                 }
                 let uuid = uuid::Uuid::new_v4().to_string();
-                store.lvols.insert(name, FakeLvol { uuid: uuid.clone(), size, clusters: 1 });
+                store.lvols.insert(name, FakeLvol { uuid: uuid.clone(), size, clusters: 1, ..FakeLvol::default() });
                 Ok(json!(uuid))
             }
             "bdev_lvol_clone" => {
@@ -738,7 +746,10 @@ impl FakeState {
                         continue;
                     };
                     let uuid = uuid::Uuid::new_v4().to_string();
-                    store.lvols.insert(name.to_owned(), FakeLvol { uuid: uuid.clone(), size, clusters: 0 });
+                    store.lvols.insert(
+                        name.to_owned(),
+                        FakeLvol { uuid: uuid.clone(), size, clusters: 0, ..FakeLvol::default() },
+                    );
                     return Ok(json!(uuid));
                 }
                 Err(absent())
@@ -756,6 +767,14 @@ impl FakeState {
                 let first = params["first_cluster"].as_u64().unwrap();
                 let next = clusters.min(first + params["max_clusters"].as_u64().unwrap());
                 Ok(json!({"next_cluster": next, "clusters": clusters, "copied_clusters": next - first}))
+            }
+            "addax_lvol_get_label" | "addax_lvol_set_label" => {
+                let mut lvols = disks.values_mut().flat_map(|store| store.lvols.values_mut());
+                let lvol = lvols.find(|lvol| params["lvol_name"] == json!(lvol.uuid)).ok_or_else(absent)?;
+                if let Some(label) = params["label"].as_str() {
+                    lvol.label = label.to_owned();
+                }
+                Ok(json!(lvol.label))
             }
             "bdev_lvol_resize" => {
                 let mut lvols = disks.values_mut().flat_map(|store| store.lvols.values_mut());

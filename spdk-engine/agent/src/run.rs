@@ -22,7 +22,6 @@ use crate::hub::{Hub, Key};
 use crate::machine::Machine;
 use crate::replica::{ReplicaContext, Replicas};
 use crate::server::Services;
-use crate::state::slots::SlotsError;
 use crate::state::{DiskStore, EngineStore, reserve};
 use crate::supervise::images::Images;
 use crate::supervise::isolated::Isolator;
@@ -99,9 +98,6 @@ pub enum RunError {
         /// Why.
         source: std::io::Error,
     },
-    /// What is known of disks and engines cannot be read.
-    #[error("the agent's state cannot be read: {0}")]
-    State(#[from] SlotsError),
     /// The address is taken or not of this machine.
     #[error("cannot listen at {address}: {source}")]
     Listen {
@@ -168,8 +164,8 @@ impl Agent {
         let unusable = |source| RunError::RuntimeDir { path: config.runtime_dir.clone(), source };
         let made = runtime_dir.clone();
         blocking(move || std::fs::create_dir_all(&made).map(|()| reserve::create(&made))).await?.map_err(unusable)?;
-        let open = move || Ok::<_, SlotsError>((DiskStore::open(&runtime_dir)?, EngineStore::open(&runtime_dir)?));
-        let (disk_store, store) = blocking(open).await??;
+        let open = move || (DiskStore::open(&runtime_dir), EngineStore::open(&runtime_dir));
+        let (disk_store, store) = blocking(open).await?;
         let listen = |source| RunError::Listen { address: config.listen, source };
         let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
 
@@ -188,6 +184,8 @@ impl Agent {
         };
         let disks = Disks::open(disk_store, context);
         let context = ReplicaContext {
+            node: config.node.clone(),
+            arbiter: arbiter.clone(),
             folder: config.runtime_dir.join("replicas"),
             plane: plane.clone(),
             hub: hub.clone(),

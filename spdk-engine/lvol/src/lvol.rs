@@ -172,7 +172,13 @@ impl Lvol {
     /// Renames it. Errors: [`Error::Exists`], [`Error::Invalid`], [`Error::NotPermitted`] when read-only.
     pub async fn rename(&self, name: &str) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
-        inner.rename(blob, name).await
+        inner.rename(blob, name, false).await
+    }
+
+    /// Like [`Self::rename`], but also renames a snapshot, which SPDK does not permit.
+    pub async fn rename_snapshot(&self, name: &str) -> Result<(), Error> {
+        let (inner, blob) = self.parts()?;
+        inner.rename(blob, name, true).await
     }
 
     /// Changes its size, rounded up to whole clusters. What is cut off is lost; what is added reads as zeroes, or on a
@@ -319,6 +325,17 @@ impl Lvol {
     pub async fn set_xattr(&self, name: &str, value: &[u8]) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.change_xattr(blob, name, Some(value)).await
+    }
+
+    /// The value of the last [`Self::set_label`]; empty if there was none.
+    pub fn label(&self) -> Vec<u8> {
+        self.blob.label()
+    }
+
+    /// Replaces the label atomically and durably. The label is stored in user attributes, which SPDK preserves and ignores.
+    pub async fn set_label(&self, label: &[u8]) -> Result<(), Error> {
+        let (inner, blob) = self.parts()?;
+        inner.set_label(blob, label).await
     }
 
     /// Removes a user attribute durably.

@@ -18,13 +18,13 @@ use e2e::kubectl::Kubectl;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-fn condition<'a>(disk: &'a Value, type_: &str) -> &'a Value {
+pub fn condition<'a>(disk: &'a Value, type_: &str) -> &'a Value {
     let conditions = disk["status"]["conditions"].as_array().unwrap();
     conditions.iter().find(|condition| condition["type"] == type_).unwrap()
 }
 
 /// What a verb says when it is refused.
-fn refused(cluster: &LocalCluster, args: &[&str]) -> String {
+pub fn refused(cluster: &LocalCluster, args: &[&str]) -> String {
     let output = cluster.command(args).unwrap().output().unwrap();
     assert!(!output.status.success(), "{args:?} was not refused");
     String::from_utf8(output.stderr).unwrap()
@@ -196,7 +196,7 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
 }
 
 /// Images that SPDK wrote, as files.
-fn golden(folder: &Path, block_size: u32) -> (&'static Case, PathBuf) {
+pub fn golden(folder: &Path, block_size: u32) -> (&'static Case, PathBuf) {
     let fits = |case: &&Case| {
         let lvols = case.lvols.as_ref().map_or(0, Vec::len);
         case.class == Class::Clean && case.block_size == block_size && case.external.is_none() && lvols >= 2
@@ -310,8 +310,6 @@ fn the_node_object_does_what_the_verbs_do() {
     assert_eq!(replicas(&until(&cluster, "node-1", "more", "Ready")), 1);
     for (spec, said) in [
         ("null", "evict it first"),
-        (r#"{"path":"/dev/other"}"#, "what a disk is on cannot change"),
-        (r#"{"type":"nvme"}"#, "what a disk is on cannot change"),
         (r#"{"evictionRequested":true}"#, "evictionRequested needs allowScheduling: false"),
     ] {
         let refused = deny(patch(spec.to_owned()));

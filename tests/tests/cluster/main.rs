@@ -2,11 +2,13 @@
 #![allow(clippy::unwrap_used)]
 
 mod access;
+mod adoption;
 mod bad_input;
 mod chains;
 mod cli;
 mod clone;
 mod demo;
+mod disk_moves;
 mod disks;
 mod expand;
 mod idle;

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -191,6 +192,16 @@ impl Layout {
     /// The file that is a node's disk.
     pub fn disk_file(&self, node: &str) -> PathBuf {
         self.node_dir(node).join("disks").join("disk-1")
+    }
+    /// The files in the `disks` directories of all possible nodes, each with the number of its node.
+    pub fn disk_files(&self) -> Vec<(u32, PathBuf)> {
+        let of_node = |number| {
+            let entries = fs::read_dir(self.node_dir(&format!("node-{number}")).join("disks"));
+            let shown =
+                entries.into_iter().flatten().flatten().filter(|entry| !entry.file_name().as_bytes().starts_with(b"."));
+            shown.map(move |entry| (number, entry.path()))
+        };
+        (1..=NODES_MAX).flat_map(of_node).collect()
     }
     /// Bytes for a disk of a new cluster: what the file system has now, within limits. The file takes only what is
     /// written.

@@ -150,7 +150,8 @@ fn plan(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         "{dir} contains a kubeconfig or a pki/ca.crt that Addax did not create; choose another directory with --dir"
     );
     let size = options.disk_size.unwrap_or_else(|| layout.disk_size_default());
-    let cluster = Cluster::plan(options.nodes.unwrap_or(NODES_DEFAULT), options.data_port, size)?;
+    let last_with_disks = layout.disk_files().into_iter().map(|(number, _)| number).max();
+    let cluster = Cluster::plan(options.nodes.or(last_with_disks).unwrap_or(NODES_DEFAULT), options.data_port, size)?;
     layout.check_length(&cluster).map(|()| cluster)
 }
 
@@ -160,12 +161,16 @@ fn check_store(layout: &Layout, cluster: &Cluster) {
     let Ok(store) = Store::open(&layout.api_file(), salvage::store_options()) else { return };
     if let Some(salvaged) = store.salvage() {
         eprintln!("warning: {}", salvage::message(salvaged));
-    } else if store.revision() == 0 && cluster.nodes.iter().any(|node| layout.disk_file(&node.name).exists()) {
+    } else if store.revision() == 0 && !layout.disk_files().is_empty() {
         eprintln!(
             "warning: the cluster has disks, but {} and its second copy are missing, so it starts without any objects. \
-             The data on the disks is kept; check `addax disk ls` and `addax orphan ls`.",
+             The data on the disks is kept, and `addax volume adopt --all` recreates the volumes.",
             layout.api_file().display()
         );
+        let is_default = |path: &PathBuf| cluster.nodes.iter().any(|node| layout.disk_file(&node.name) == *path);
+        for (_, path) in layout.disk_files().iter().filter(|(_, path)| !is_default(path)) {
+            eprintln!("note: first import this disk with `addax disk import NODE NAME --file {}`", path.display());
+        }
     }
 }
 

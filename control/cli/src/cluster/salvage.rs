@@ -21,7 +21,7 @@ pub fn store_options() -> StoreOptions {
 pub fn message(salvage: &Salvage) -> String {
     format!(
         "{salvage} Each volume stays in recovery hold until its membership record has been checked against all of its \
-         replicas, which happens automatically. Check `addax volume ls`, and `addax orphan ls` for data whose volume is missing."
+         replicas, which happens automatically. Check `addax volume ls`, and `addax volume adopt` for data whose volume is missing."
     )
 }
 

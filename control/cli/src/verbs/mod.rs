@@ -1,6 +1,7 @@
 //! Verbs on objects: `addax volume …`, `addax disk …`, `addax node …`, `addax snapshot …`,
 //! `addax recurring-job …`, `addax setting …`, `addax host-secret …`, `addax hugepages …`.
 
+mod adopt;
 mod choices;
 mod clone;
 mod connect;

@@ -49,7 +49,9 @@ pub async fn run(client: &Client, ask: Ask, given: Option<String>, format: Forma
         confirm(&ask.volume, &warning, given)?;
     }
     let bar = progress(quiet, format!("{}: {} is being carried out", ask.volume, ask.action.as_str()));
-    let account = request(&volumes, &ask).await?;
+    let request = request(&ask);
+    put(&volumes, &ask.volume, &json!(request)).await?;
+    let account = outcome(&volumes, &ask, &request.id).await?;
     bar.finish_and_clear();
     if account.outcome == RecoveryOutcome::Refused {
         bail!("{}: refused: {}", ask.volume, account.message);
@@ -95,7 +97,7 @@ fn warning(ask: &Ask, volume: &Volume) -> Option<String> {
 }
 
 /// Has a person type the volume's name, or takes the one given.
-fn confirm(volume: &str, warning: &str, given: Option<String>) -> Result<()> {
+pub(super) fn confirm(volume: &str, warning: &str, given: Option<String>) -> Result<()> {
     let typed = match given {
         Some(given) => given,
         None => {
@@ -122,25 +124,28 @@ fn asker() -> String {
     text
 }
 
-async fn request(volumes: &Api<Volume>, ask: &Ask) -> Result<RecoveryAccount> {
+/// The request for `spec.recovery`, valid for as long as the command waits.
+pub(super) fn request(ask: &Ask) -> RecoveryRequest {
     let limit = SignedDuration::try_from(ask.limit).unwrap_or(SignedDuration::MAX);
-    let id = format!("{}-{}", ask.action.as_str(), Timestamp::now().as_nanosecond());
-    let request = RecoveryRequest {
-        id: id.clone(),
+    RecoveryRequest {
+        id: format!("{}-{}", ask.action.as_str(), Timestamp::now().as_nanosecond()),
         action: ask.action,
         replica: ask.replica.clone(),
         lost: ask.lost.clone(),
         confirm: ask.volume.clone(),
         requested_by: asker(),
         not_after: Time(Timestamp::now().checked_add(limit).unwrap_or(Timestamp::MAX)),
-    };
-    put(volumes, &ask.volume, &json!(request)).await?;
+    }
+}
+
+/// Waits for the history entry of a request, and removes the request.
+pub(super) async fn outcome(volumes: &Api<Volume>, ask: &Ask, id: &str) -> Result<RecoveryAccount> {
     let until = tokio::time::Instant::now() + ask.limit;
     let answer = loop {
         let found = volumes.get_opt(&ask.volume).await.map_err(api_error)?;
         let found = found.with_context(|| format!("volume {:?} does not exist any more", ask.volume))?;
         let status = found.status.unwrap_or_default();
-        if let Some(account) = find(&status.recoveries, &id) {
+        if let Some(account) = find(&status.recoveries, id) {
             break Some(account.clone());
         }
         let asked = found.spec.recovery.is_some_and(|request| request.id == id);
@@ -159,7 +164,7 @@ async fn request(volumes: &Api<Volume>, ask: &Ask) -> Result<RecoveryAccount> {
     Ok(answer)
 }
 
-async fn put(volumes: &Api<Volume>, volume: &str, request: &Value) -> Result<()> {
+pub(super) async fn put(volumes: &Api<Volume>, volume: &str, request: &Value) -> Result<()> {
     let patch = Patch::Merge(json!({ "spec": { "recovery": request } }));
     volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
     Ok(())

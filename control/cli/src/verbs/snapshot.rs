@@ -178,7 +178,8 @@ pub(super) async fn create(
     if !attached && !no_wait {
         bail!("volume {volume} is not attached: attach it first, or ask with --no-wait for when it is");
     }
-    let mut object = Snapshot::new(snapshot, SnapshotSpec { volume: volume.to_owned(), description });
+    let mut object =
+        Snapshot::new(snapshot, SnapshotSpec { volume: volume.to_owned(), description, ..SnapshotSpec::default() });
     object.metadata.labels = Some([(LABEL_VOLUME.to_owned(), volume.to_owned())].into());
     api::<Snapshot>(client).create(&PostParams::default(), &object).await.map_err(api_error)?;
     Ok(())

@@ -20,7 +20,9 @@ use serde_json::json;
 
 use super::choices::Choices;
 use super::recovery::{self, Ask};
-use super::{api, api_error, clone, connect, events, expand, host_secret, progress, room, setting, verify, wait_until};
+use super::{
+    adopt, api, api_error, clone, connect, events, expand, host_secret, progress, room, setting, verify, wait_until,
+};
 use crate::output::{self, Format};
 
 /// Bytes of the largest volume.
@@ -201,6 +203,16 @@ pub enum VolumeVerb {
         #[arg(long, default_value_t = 1800)]
         timeout: u32,
     },
+    /// Recreate volumes from the replicas on their disks, or turn an lvol of another system into a volume.
+    ///
+    /// The command lists the volumes that it finds among the orphans, and then recreates their Volume, Replica and Snapshot
+    /// objects. It never deletes data. Without a name and without --all, it only lists them. Import the disks first.
+    #[command(after_help = "Example: addax volume adopt\n         \
+                            addax volume adopt --all\n         \
+                            addax volume adopt data --lost data-r-1a2b3c4d\n         \
+                            addax volume adopt legacy --lvol node-1/old/pvc-1234-r-5678\n\n\
+                            Exit code 0: all requested volumes can be attached. 1: at least one was not adopted; the message says why.")]
+    Adopt(adopt::AdoptArgs),
     /// Make one copy the volume although none that has every acknowledged write can be reached. Writes are lost.
     ///
     /// The other copies are set aside: they are not used, and kept until `purge-discarded`. Refused while a copy in sync can
@@ -327,6 +339,7 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
                 room::require(client, &name, &spec).await?;
             }
             create(client, &name, spec).await?;
+            adopt::warn_of_orphans(client, &name).await;
             if !no_wait {
                 let bar = progress(quiet, format!("{name}: its {replicas} replicas are being made"));
                 wait_created(client, &name, Duration::from_secs(timeout)).await?;
@@ -388,6 +401,7 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             let bar = progress(quiet, format!("{name}: its copies are compared"));
             verify::run(client, &name, mib_per_second, Duration::from_secs(timeout), format, &bar).await
         }
+        VolumeVerb::Adopt(args) => adopt::run(client, args, format, quiet).await,
         VolumeVerb::ForceOpen { name, replica, yes_i_lose_writes, timeout } => {
             let ask = Ask { replica, ..ask(name, RecoveryAction::ForceOpen, timeout) };
             recovery::run(client, ask, yes_i_lose_writes, format, quiet).await
@@ -645,8 +659,15 @@ fn row(volume: &Volume) -> Vec<String> {
 }
 
 async fn print_one(client: &Client, volume: &str, format: Format) -> Result<()> {
-    let found = api::<Volume>(client).get(volume).await.map_err(api_error)?;
-    output::print(format, &HEADER, &[found], row)
+    print_some(client, &[volume], format).await
+}
+
+pub(super) async fn print_some(client: &Client, volumes: &[&str], format: Format) -> Result<()> {
+    let mut found = Vec::new();
+    for volume in volumes {
+        found.push(api::<Volume>(client).get(volume).await.map_err(api_error)?);
+    }
+    output::print(format, &HEADER, &found, row)
 }
 
 async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {

@@ -187,6 +187,7 @@ impl Actor {
 
     async fn create_any(&self, pass: &mut Pass, object: Object) -> Result<(), ActError> {
         match object {
+            Object::Volume(object) => self.create(pass, &*object).await,
             Object::VolumeAttachment(object) => self.create(pass, &object).await,
             Object::Engine(object) => self.create(pass, &object).await,
             Object::Replica(object) => self.create(pass, &object).await,

@@ -44,6 +44,7 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::StopReplica { .. }
         | AgentCall::DeleteReplica { .. }
         | AgentCall::RemoveDisk { .. }
+        | AgentCall::ReleaseDisk { .. }
         | AgentCall::PutImage { .. }
         | AgentCall::RecoverVolume(_)
         | AgentCall::CreateSnapshot { .. }
@@ -53,6 +54,7 @@ fn deadline(call: &AgentCall) -> Duration {
         | AgentCall::DeleteReplicaSnapshot { .. } => LONG_DEADLINE,
         AgentCall::PutDisk { .. }
         | AgentCall::StartReplica { .. }
+        | AgentCall::SetReplicaDescription { .. }
         | AgentCall::StartEngine { .. }
         | AgentCall::SetRebuildLimit { .. }
         | AgentCall::SetReplicaCount { .. }
@@ -86,16 +88,21 @@ async fn send(
         AgentCall::PutDisk { disk, wish } => {
             Some(view::disk_change(ask!(DisksClient.put_disk, view::put_disk(disk, wish))))
         }
-        AgentCall::RemoveDisk { disk } => {
-            let message = pb::RemoveDiskRequest { name: disk.clone() };
+        AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => {
+            let message =
+                pb::RemoveDiskRequest { name: disk.clone(), release: matches!(call, AgentCall::ReleaseDisk { .. }) };
             let _: pb::RemoveDiskResponse = ask!(DisksClient.remove_disk, message);
             Some(AgentChange::Disk(disk, None))
         }
-        AgentCall::StartReplica { name, volume, disk, size_bytes, create, source } => {
+        AgentCall::StartReplica { name, volume, disk, size_bytes, create, source, adopt_lvol } => {
             let size_bytes = bytes(size_bytes);
             let source = source.map(|ReplicaSource { replica, snapshot }| pb::ReplicaSource { replica, snapshot });
-            let message = pb::StartReplicaRequest { name, volume, disk, size_bytes, create, source };
+            let message = pb::StartReplicaRequest { name, volume, disk, size_bytes, create, source, adopt_lvol };
             Some(view::replica_change(ask!(ReplicasClient.start_replica, message), Timestamp::now()))
+        }
+        AgentCall::SetReplicaDescription { name, description } => {
+            let message = pb::SetReplicaDescriptionRequest { name, description };
+            Some(view::replica_change(ask!(ReplicasClient.set_replica_description, message), Timestamp::now()))
         }
         AgentCall::StopReplica { name } => {
             let _: pb::StopReplicaResponse =

@@ -6,6 +6,7 @@ use addax_api::access::{Qos, Terms};
 use addax_api::engine::FailureCause;
 use addax_api::integrity::{Damage, DamageOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
+use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::{Address, InstanceState};
 use addax_plan::observed::{
@@ -60,6 +61,13 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         copied: replica.snapshots.iter().flat_map(copied).collect(),
         snapshots: replica.snapshots.map(snapshots),
         copying: replica.copying.map(copying),
+        label: replica.description.map(|description| ReplicaLabel {
+            epoch: replica.promoted_epoch,
+            head: replica.head,
+            head_of: replica.head_of,
+            description,
+            ..ReplicaLabel::default()
+        }),
         data_plane_instance: replica.data_plane_instance,
         changed_at: now,
     };
@@ -165,6 +173,7 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
     let seen = AgentDisk {
         wish: disk.wish.map(wish).unwrap_or_default(),
         uuid: disk.uuid,
+        found_uuid: disk.found_uuid,
         lvstore: disk.lvstore,
         device: disk.device,
         fingerprint: disk.fingerprint,

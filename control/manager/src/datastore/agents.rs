@@ -41,9 +41,10 @@ impl AgentInstance {
         match target {
             CallTarget::RebuildLimit | CallTarget::Image(_) | CallTarget::Program => Self::Agent,
             CallTarget::Disk(name) => Self::Disk(name.clone()),
-            CallTarget::Replica(name) | CallTarget::ReplicaSnapshot(name, _) | CallTarget::SnapshotCopy(name, _) => {
-                Self::Replica(name.clone())
-            }
+            CallTarget::Replica(name)
+            | CallTarget::Description(name)
+            | CallTarget::ReplicaSnapshot(name, _)
+            | CallTarget::SnapshotCopy(name, _) => Self::Replica(name.clone()),
             CallTarget::Engine(volume) | CallTarget::Member(volume, _) => Self::Engine(volume.clone()),
             CallTarget::Recovery(volume, _) | CallTarget::Revert(volume, _) | CallTarget::Expansion(volume, _) => {
                 Self::Record(volume.clone())
@@ -381,6 +382,7 @@ mod tests {
             source: String::new(),
             copied: Default::default(),
             copying: None,
+            label: None,
             snapshots: None,
             data_plane_instance: String::new(),
             changed_at: at(second),

@@ -159,7 +159,10 @@ fn too_late(why: &str) -> String {
 fn wanted(pass: &Pass<'_>, job: &RecurringJob, run: &JobRun) -> Snapshot {
     let due = job.status.as_ref().and_then(|status| status.run_at.as_ref()).map_or(Timestamp::UNIX_EPOCH, |at| at.0);
     let description = format!("recurring job {}, run {} of {due:.0}", job.name_any(), run.run);
-    let mut snapshot = Snapshot::new(&run.snapshot, SnapshotSpec { volume: pass.name.to_owned(), description });
+    let mut snapshot = Snapshot::new(
+        &run.snapshot,
+        SnapshotSpec { volume: pass.name.to_owned(), description, ..SnapshotSpec::default() },
+    );
     let labels = [(LABEL_VOLUME, pass.name.to_owned()), (LABEL_TAKEN_BY, job.name_any())];
     snapshot.metadata.namespace = Some(NAMESPACE.to_owned());
     snapshot.metadata.labels = Some(labels.map(|(label, value)| (label.to_owned(), value)).into());

@@ -54,6 +54,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         pass.delete(&mut new)
     } else if status(old).is_some_and(SnapshotStatus::is_taken) {
         pass.follow(&mut new)
+    } else if !old.spec.adopted_uuid.is_empty() {
+        // The volume's plan fills in the status.
+        Vec::new()
     } else {
         pass.take(&mut new)
     };
@@ -66,6 +69,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
 /// The names under which a replica's snapshot is to be deleted: nobody will ever want what it holds.
 pub(crate) fn unwanted(observed: &Observed, volume: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
+    if observed.volumes.get(volume).is_some_and(Volume::is_adopting) {
+        return names;
+    }
     for snapshot in observed.snapshots.of_volume(volume) {
         let Some(status) = status(snapshot) else { continue };
         names.extend(status.abandoned.iter().cloned());
@@ -125,9 +131,10 @@ impl<'a> Pass<'a> {
         let taken_at = status.created_at.clone().map_or(self.now, |time| time.0);
         let due = write::after(taken_at, TOLD_WITHIN_SECONDS);
         let (uuid, now) = (status.uuid.clone(), self.now);
-        status.replicas.retain(|name, holder| {
-            let replica = self.observed.replicas.get(name);
-            replica.is_some_and(|replica| !is_missing(replica, &uuid, holder.seen, due <= now))
+        status.replicas.retain(|name, holder| match self.observed.replicas.get(name) {
+            Some(replica) => !is_missing(replica, &uuid, holder.seen, due <= now),
+            // The object of a replica that the record names is recreated from its disk.
+            None => self.volume().is_some_and(|volume| crate::replica::record_names(volume, name)),
         });
         // Those that missed it have it when they got it whole.
         for replica in self.observed.replicas.of_volume(self.volume_name()) {

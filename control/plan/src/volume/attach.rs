@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use addax_api::engine::Mode;
 use addax_api::volume::{CONDITION_REPLICAS_READY, VolumeConfig, VolumeState};
-use addax_api::{DesiredState, Engine, EngineSpec, InstanceState, ReplicaAddress, ResourceExt, condition, name};
+use addax_api::{DesiredState, Engine, EngineSpec, InstanceState, ReplicaAddress, ReplicaStatus, condition, name};
 
 use super::{Pass, hosts, members, process, state_of};
 use crate::action::{Action, Object};
@@ -29,8 +29,19 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         None if wanted.is_empty() => detached(pass),
         None => start(pass, config, &wanted),
         Some(engine) if engine.is_deleting() || engine.spec.node_id != wanted => detach(pass, engine),
+        Some(engine) if has_moved_replica(pass, config, engine) => detach(pass, engine),
         Some(engine) => keep(pass, config, engine),
     }
+}
+
+/// Whether an in-sync replica runs at another address than the engine was given, because its disk has moved. The engine keeps
+/// waiting for it at the old address, so the engine is replaced.
+fn has_moved_replica(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> bool {
+    config.in_sync.iter().any(|name| {
+        let given = engine.spec.replica_addresses.get(name);
+        let current = pass.replicas.get(name).and_then(|replica| replica.status.as_ref()?.address.as_ref());
+        given.zip(current).is_some_and(|(given, current)| given.data() != *current)
+    })
 }
 
 fn detached(pass: &mut Pass<'_>) {
@@ -89,7 +100,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         terms,
         frontend,
         reservations: pass.new.spec.reservations,
-        uuid: pass.old.uid().unwrap_or_default(),
+        uuid: pass.old.uuid().to_owned(),
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,
         encrypted_legs: pass.settings.replica_traffic_encryption,
@@ -208,7 +219,10 @@ fn recorded_addresses(pass: &Pass<'_>, config: &VolumeConfig) -> BTreeMap<String
 /// Where a replica is reached, if both its own address and its agent's are known.
 pub(crate) fn address_of(pass: &Pass<'_>, replica: &str) -> Option<ReplicaAddress> {
     let object = pass.replicas.get(replica)?;
-    let data = object.status.as_ref()?.address.as_ref()?;
+    // After its disk has moved, the status is that of the old node until the new one has reported.
+    let is_current =
+        |status: &&ReplicaStatus| ["", &object.spec.node_id].contains(&status.instance_manager_name.as_str());
+    let data = object.status.as_ref().filter(is_current)?.address.as_ref()?;
     let agent = pass.observed.agent_address(&object.spec.node_id)?;
     Some(ReplicaAddress::new(agent, data))
 }

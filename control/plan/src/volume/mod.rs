@@ -12,7 +12,8 @@
 //! ```
 //!
 //! *Flow of one pass.* Drafts of the volume, its replicas and its engine are edited by the steps below; what differs in
-//! the end is written, replicas first, then the engine, then the volume, then the events. `recovery` looks whether the record
+//! the end is written, replicas first, then the engine, then the volume, then the events. `adopt` finds the
+//! record of a volume that is made from existing data. `recovery` looks whether the record
 //! is in doubt or being replaced: then nothing else is done. `create` until there is a record; then `members` (which replicas failed, which are used), `attach` (the engine), `replenish` (new copies,
 //! surplus ones); `delete` when asked. `revert` answers requests before and goes on with what it has begun after `attach`.
 //! `expand` makes copies, and then the volume, as large as is wanted; `integrity` has all copies compared. Whatever came of these,
@@ -24,6 +25,7 @@
 //!
 //! *When things fail.* A pass may end anywhere; every step looks at what is there, so the next one goes on from it.
 
+mod adopt;
 mod attach;
 mod clone;
 mod create;
@@ -121,6 +123,10 @@ impl<'a> Pass<'a> {
             self.status().kubernetes = self.observed.kubernetes.workload(self.old);
         }
         revert::answer(self);
+        if self.old.is_adopting() {
+            return adopt::step(self);
+        }
+        adopt::reclaim(self);
         if recovery::step(self) == recovery::Course::Held {
             return;
         }

@@ -94,7 +94,7 @@ pub(super) fn step(pass: &mut Pass<'_>) -> Course {
 // --- requests ---
 
 /// The operator's request, if it is about the record and has no answer yet.
-fn unanswered(pass: &Pass<'_>) -> Option<RecoveryRequest> {
+pub(super) fn unanswered(pass: &Pass<'_>) -> Option<RecoveryRequest> {
     let request = pass.old.spec.recovery.as_ref().filter(|request| !is_answered(pass, &request.id))?;
     Some(request.clone())
 }
@@ -118,7 +118,7 @@ fn judge(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
 }
 
 /// Whether the request is meant, and now.
-fn check_confirmed(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
+pub(super) fn check_confirmed(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     if request.not_after.0 < pass.now {
         return Err(format!("notAfter is {}: the request was meant until then, ask again", request.not_after.0));
     }
@@ -160,7 +160,7 @@ fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     }
 }
 
-fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
+pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
     Recovery {
         volume: pass.name.to_owned(),
         id: request.id.clone(),
@@ -180,26 +180,26 @@ fn places(pass: &Pass<'_>) -> Vec<(String, Option<ReplicaAddress>)> {
     pass.replicas.keys().map(|name| (name.clone(), attach::address_of(pass, name))).collect()
 }
 
-fn ask(pass: &mut Pass<'_>, recovery: Recovery) {
+pub(super) fn ask(pass: &mut Pass<'_>, recovery: Recovery) {
     let node = pass.observed.this_node.name.clone();
     pass.actions.push(Action::Agent { node, call: AgentCall::RecoverVolume(recovery) });
 }
 
-fn look_again(pass: &mut Pass<'_>) {
+pub(super) fn look_again(pass: &mut Pass<'_>) {
     let due = write::after(pass.now, LOOK_AGAIN_SECONDS);
     pass.actions.push(Action::RequeueAt(due));
 }
 
-fn failure<'a>(pass: &Pass<'a>, id: &str) -> Option<&'a CallFailure> {
+pub(super) fn failure<'a>(pass: &Pass<'a>, id: &str) -> Option<&'a CallFailure> {
     let agent = pass.observed.agents.get(&pass.observed.this_node.name)?;
     agent.failures.get(&CallTarget::Recovery(pass.name.to_owned(), id.to_owned()))
 }
 
-fn refuse(pass: &mut Pass<'_>, request: &RecoveryRequest, message: String) {
+pub(super) fn refuse(pass: &mut Pass<'_>, request: &RecoveryRequest, message: String) {
     answer(pass, request, RecoveryOutcome::Refused, message, Vec::new());
 }
 
-fn answer(
+pub(super) fn answer(
     pass: &mut Pass<'_>,
     request: &RecoveryRequest,
     outcome: RecoveryOutcome,
@@ -224,7 +224,7 @@ fn answer(
 }
 
 /// Makes events of the accounts that nobody was told of.
-fn tell(pass: &mut Pass<'_>) {
+pub(super) fn tell(pass: &mut Pass<'_>) {
     let (volume, mut events) = (pass.old, Vec::new());
     for account in pass.status().recoveries.iter_mut().filter(|account| !account.told) {
         account.told = true;
@@ -316,18 +316,22 @@ fn compare(pass: &mut Pass<'_>) {
     if pass.observed.agent(&pass.observed.this_node.name).is_none() {
         return look_again(pass);
     }
-    let recovery = Recovery {
+    ask(pass, unrequested(pass, id, "the recovery hold"));
+}
+
+/// A recovery that no operator has requested.
+pub(super) fn unrequested(pass: &Pass<'_>, id: String, requested_by: &str) -> Recovery {
+    Recovery {
         volume: pass.name.to_owned(),
         id,
         action: RecoveryAction::Recover,
         replica: String::new(),
         replicas: places(pass),
         lost: Vec::new(),
-        requested_by: "the recovery hold".to_owned(),
+        requested_by: requested_by.to_owned(),
         generation: pass.settings.recovery_generation,
         not_after: None,
-    };
-    ask(pass, recovery);
+    }
 }
 
 fn show(pass: &mut Pass<'_>, hold: Option<&Hold>) {

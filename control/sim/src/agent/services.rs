@@ -72,6 +72,7 @@ service! {
 service! {
     pb::replicas_server::Replicas {
         start_replica(StartReplicaRequest) -> Replica;
+        set_replica_description(SetReplicaDescriptionRequest) -> Replica;
         stop_replica(StopReplicaRequest) -> StopReplicaResponse;
         delete_replica(DeleteReplicaRequest) -> DeleteReplicaResponse;
         delete_replica_snapshot(DeleteReplicaSnapshotRequest) -> DeleteReplicaSnapshotResponse;

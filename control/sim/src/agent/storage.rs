@@ -27,7 +27,9 @@ impl Agent {
 
     pub(super) async fn remove_disk(self, request: pb::RemoveDiskRequest) -> Answer<pb::RemoveDiskResponse> {
         self.change(|machine| {
-            if machine.replicas.values().any(|replica| replica.disk == request.name) {
+            if request.release {
+                machine.replicas.retain(|_, replica| replica.disk != request.name);
+            } else if machine.replicas.values().any(|replica| replica.disk == request.name) {
                 return Err(Status::failed_precondition("replicas are on it"));
             }
             machine.disks.remove(&request.name);
@@ -36,7 +38,7 @@ impl Agent {
     }
 
     pub(super) async fn start_replica(self, request: pb::StartReplicaRequest) -> Answer<pb::Replica> {
-        let pb::StartReplicaRequest { name, volume, disk, size_bytes, create, source } = request;
+        let pb::StartReplicaRequest { name, volume, disk, size_bytes, create, source, .. } = request;
         self.change(|machine| {
             if machine.disks.get(&disk).is_none_or(|disk| !disk.reason.is_empty()) {
                 return Err(Status::unavailable("its disk cannot be used"));
@@ -52,10 +54,23 @@ impl Agent {
                 fresh: true,
                 source_snapshot: source.unwrap_or_default().snapshot,
                 snapshots: Some(pb::ListReplicaSnapshotsResponse::default()),
+                description: Some(String::new()),
                 ..pb::Replica::default()
             });
             replica.set_state(pb::State::Running);
             replica.size_bytes = replica.size_bytes.max(size_bytes);
+            Ok(replica.clone())
+        })
+    }
+
+    pub(super) async fn set_replica_description(
+        self,
+        request: pb::SetReplicaDescriptionRequest,
+    ) -> Answer<pb::Replica> {
+        self.change(|machine| {
+            let replica =
+                machine.replicas.get_mut(&request.name).ok_or_else(|| Status::not_found("no such replica"))?;
+            replica.description = Some(request.description);
             Ok(replica.clone())
         })
     }

@@ -38,6 +38,7 @@ pub const REQUESTS_MAX: usize = 32;
 #[derive(Clone)]
 pub struct KubeArbiter {
     volumes: Api<DynamicObject>,
+    replicas: Api<DynamicObject>,
     turns: Arc<Semaphore>,
 }
 
@@ -56,27 +57,32 @@ enum Attempt {
 impl KubeArbiter {
     /// The arbiter behind a client.
     pub fn new(client: kube::Client) -> Self {
-        let resource = ApiResource::erase::<Volume>(&());
+        let api = |resource| Api::namespaced_with(client.clone(), NAMESPACE, &resource);
         Self {
-            volumes: Api::namespaced_with(client, NAMESPACE, &resource),
+            volumes: api(ApiResource::erase::<Volume>(&())),
+            replicas: api(ApiResource::erase::<addax_api::Replica>(&())),
             turns: Arc::new(Semaphore::new(REQUESTS_MAX)),
         }
     }
 
     async fn object(&self, volume: &str) -> Result<DynamicObject, RecordError> {
+        self.object_of(&self.volumes, volume).await
+    }
+
+    async fn object_of(&self, api: &Api<DynamicObject>, name: &str) -> Result<DynamicObject, RecordError> {
         let read = async {
             let _turn = self.turns.acquire().await;
-            self.volumes.get(volume).await
+            api.get(name).await
         };
         match timeout(READ_DEADLINE, read).await {
             Ok(Ok(object)) => Ok(object),
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => Err(RecordError::NotFound),
             Ok(Err(error)) => {
-                tracing::warn!(volume, %error, "cannot read the volume's record");
+                tracing::warn!(name, %error, "cannot read the object from the API server");
                 Err(RecordError::Unavailable)
             }
             Err(_) => {
-                tracing::warn!(volume, "no answer from the API within {READ_DEADLINE:?}");
+                tracing::warn!(name, "no response from the API server within {READ_DEADLINE:?}");
                 Err(RecordError::Unavailable)
             }
         }
@@ -232,6 +238,14 @@ fn parse(record: &serde_json::Value) -> Result<Config, String> {
 impl Arbiter for KubeArbiter {
     fn read<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Config, RecordError>> {
         Box::pin(async move { self.get(volume).await.map(|(_, config)| config) })
+    }
+
+    fn placement<'a>(&'a self, replica: &'a str) -> BoxFuture<'a, Result<(String, String), RecordError>> {
+        Box::pin(async move {
+            let object = self.object_of(&self.replicas, replica).await?;
+            let field = |name: &str| object.data["spec"][name].as_str().unwrap_or_default().to_owned();
+            Ok((field("nodeID"), field("diskID")))
+        })
     }
 
     fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome> {

@@ -35,6 +35,7 @@ struct Store {
     history: Vec<(String, Config)>,
     told: BTreeMap<String, History>,
     reservations: BTreeMap<String, Reservations>,
+    placements: BTreeMap<String, (String, String)>,
 }
 
 /// See the module.
@@ -47,6 +48,11 @@ impl MemoryArbiter {
     /// Puts a record in, as its maker or a foreign engine does.
     pub fn put(&self, volume: &str, config: Config) {
         self.lock().write(volume, config);
+    }
+
+    /// Sets the node and the disk that a replica's object names.
+    pub fn place(&self, replica: &str, node: &str, disk: &str) {
+        self.lock().placements.insert(replica.to_owned(), (node.to_owned(), disk.to_owned()));
     }
 
     /// The record as it is.
@@ -140,6 +146,10 @@ impl Arbiter for MemoryArbiter {
             }
             store.records.get(volume).map(|(_, config)| config.clone()).ok_or(RecordError::NotFound)
         })
+    }
+
+    fn placement<'a>(&'a self, replica: &'a str) -> BoxFuture<'a, Result<(String, String), RecordError>> {
+        Box::pin(async move { self.lock().placements.get(replica).cloned().ok_or(RecordError::NotFound) })
     }
 
     fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome> {

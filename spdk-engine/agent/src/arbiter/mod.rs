@@ -41,6 +41,9 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
     /// Reads a volume's record.
     fn read<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Config, RecordError>>;
 
+    /// Reads the node and the disk that a replica's object names; `NotFound` without the object.
+    fn placement<'a>(&'a self, replica: &'a str) -> BoxFuture<'a, Result<(String, String), RecordError>>;
+
     /// Replaces a volume's record by `next` if it has the version `expect`.
     fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome>;
 

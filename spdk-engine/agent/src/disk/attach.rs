@@ -45,7 +45,7 @@ pub(super) struct Refusal {
     pub(super) away: Away,
     /// Of what the device holds, when that is the reason.
     pub(super) fingerprint: String,
-    /// The lvstore that is to be confirmed.
+    /// The lvstore that is on the device.
     pub(super) found: Option<Uuid>,
 }
 
@@ -176,7 +176,7 @@ fn judge_store(record: &DiskRecord, device: &str, uuid: Uuid, name: &str, finger
         return Verdict::Open { uuid, name: name.to_owned() };
     }
     let text = format!("it holds the lvstore '{name}' ({uuid}): import it, or erase it");
-    Verdict::Refuse(Refusal { fingerprint, ..Away::lasting("NotEmpty", text).into() })
+    Verdict::Refuse(Refusal { fingerprint, found: Some(uuid), away: Away::lasting("NotEmpty", text) })
 }
 
 /// Name of the lvstore whose making was begun on just this device.
@@ -300,7 +300,14 @@ impl Attach<'_> {
     }
 
     async fn decide(&self, device: &str) -> Result<Step, Refusal> {
-        self.check_device(device)?;
+        if let Err(refusal) = self.check_device(device) {
+            // The device may be another disk of the cluster, which the manager recognizes by its lvstore.
+            let found = match self.content().await {
+                Ok(Content::Blobstore { store: Store::Named(names), .. }) => Some(names.uuid),
+                _ => None,
+            };
+            return Err(Refusal { found, ..refusal });
+        }
         match self.expected_store()? {
             Some(expected) => self.known(expected).await,
             None => self.unseen(device).await,
@@ -350,8 +357,9 @@ impl Attach<'_> {
 
     /// A disk that was seen before: it has its lvstore, or it is another one.
     async fn known(&self, expected: Uuid) -> Result<Step, Refusal> {
-        let changed = |found: String| {
-            Err(Away::lasting("DiskChanged", format!("it holds {found} instead of the lvstore {expected}")).into())
+        let changed = |what: String, found: Option<Uuid>| {
+            let text = format!("it holds {what} instead of the lvstore {expected}");
+            Err(Refusal { found, ..Away::lasting("DiskChanged", text).into() })
         };
         let mut name = String::new();
         if let Some((path, _)) = self.local() {
@@ -359,11 +367,11 @@ impl Attach<'_> {
             match self.content().await? {
                 Content::Blobstore { store: Store::Named(names), .. } if names.uuid == expected => name = names.name,
                 Content::Blobstore { store: Store::Named(names), .. } => {
-                    return changed(format!("the lvstore '{}' ({})", names.name, names.uuid));
+                    return changed(format!("the lvstore '{}' ({})", names.name, names.uuid), Some(names.uuid));
                 }
-                Content::Blobstore { .. } => return changed("no lvstore that can be read".to_owned()),
-                Content::Other { what, .. } => return changed(what),
-                Content::Empty => return changed("no lvstore".to_owned()),
+                Content::Blobstore { .. } => return changed("no lvstore that can be read".to_owned(), None),
+                Content::Other { what, .. } => return changed(what, None),
+                Content::Empty => return changed("no lvstore".to_owned(), None),
             }
         }
         self.open(expected, &name).await

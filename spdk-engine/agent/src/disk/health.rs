@@ -322,7 +322,7 @@ pub(super) fn detachment(held: &File, path: &Path) -> Option<Away> {
 pub(super) fn detached(reason: &'static str, path: &Path, problem: &str) -> Away {
     let message = format!(
         "{} {problem} while the disk was in use. The disk is still open, and its replicas serve as rebuild sources. Restore \
-         the path, or keep the node running until the replicas have moved and then remove the disk",
+         the path, set the new path with `addax disk set-path`, or keep the node running until the replicas have moved and then remove the disk",
         path.display()
     );
     Away::lasting(reason, message)

@@ -15,8 +15,10 @@
 //!   just what it holds was given as permission. What a local device holds is read before the data plane opens it, and an
 //!   lvstore that was not made here is opened only by its UUID (`Found` until then): another node may have it.
 //! - Lvols that are not replicas of this node are counted and listed, and never touched.
-//! - A disk with replicas cannot be removed; see [`Disks::register`]. Its owner decides that, so that a caller who has given
-//!   up changes nothing.
+//! - A disk with replicas cannot be removed, only released; see [`Disks::register`]. Its owner decides that, so that a caller
+//!   who has given up changes nothing.
+//! - The place of a disk can change, but never to another device while the disk is open: that would be a duplicate, which lacks the
+//!   latest writes.
 //!
 //! *When things fail.* The state says why in one word for programs and one sentence for people. Nothing is given up: a
 //! device that comes back is used again. A disk that is open but at risk (see `health`) is reported as unusable, so that managers
@@ -222,16 +224,28 @@ fn undeclared() -> DiskState {
 
 /// The table of disks, shared by everybody who has to do with them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Table(Arc<Mutex<BTreeMap<String, Entry>>>);
+pub(crate) struct Table {
+    entries: Arc<Mutex<BTreeMap<String, Entry>>>,
+    /// Signaled whenever a disk becomes ready.
+    openings: watch::Sender<()>,
+}
 
 impl Table {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set_state(&self, disk: &str, state: DiskState) {
+        let is_ready = matches!(state, DiskState::Ready(_));
         if let Some(entry) = self.lock().get(disk) {
             entry.state.send_replace(state);
+        }
+        self.openings.send_if_modified(|()| is_ready);
+    }
+
+    fn set_place(&self, disk: &str, place: Place) {
+        if let Some(entry) = self.lock().get_mut(disk) {
+            entry.place = Some(place);
         }
     }
 
@@ -242,10 +256,12 @@ impl Table {
     }
 
     /// From now on nobody can register a replica.
-    fn begin_removal(&self, disk: &str) -> Result<(), AgentError> {
+    fn begin_removal(&self, disk: &str, release: bool) -> Result<(), AgentError> {
         let mut table = self.lock();
         let entry = table.entry(disk.to_owned()).or_default();
-        entry.require_empty(disk)?;
+        if !release {
+            entry.require_empty(disk)?;
+        }
         entry.removing = true;
         Ok(())
     }
@@ -302,6 +318,20 @@ impl Disks {
         self.table.lock().entry(disk.to_owned()).or_default().state.subscribe()
     }
 
+    /// The disks that are ready, by name.
+    pub fn ready(&self) -> Vec<(String, Arc<ReadyDisk>)> {
+        let ready = |(name, entry): (&String, &Entry)| match &*entry.state.borrow() {
+            DiskState::Ready(disk) => Some((name.clone(), disk.clone())),
+            DiskState::Away(_) => None,
+        };
+        self.table.lock().iter().filter_map(ready).collect()
+    }
+
+    /// A channel that wakes whenever a disk becomes ready.
+    pub fn openings(&self) -> watch::Receiver<()> {
+        self.table.openings.subscribe()
+    }
+
     /// The space of a disk, now and whenever it has changed.
     pub fn usage(&self, disk: &str) -> watch::Receiver<Arc<Usage>> {
         self.table.lock().entry(disk.to_owned()).or_default().usage.subscribe()
@@ -320,11 +350,6 @@ impl Disks {
         }
         entry.replicas.insert(replica.to_owned());
         Ok(())
-    }
-
-    /// As [`Self::register`], for a replica that is there already, whatever became of its disk.
-    pub fn register_known(&self, disk: &str, replica: &str) {
-        self.table.lock().entry(disk.to_owned()).or_default().replicas.insert(replica.to_owned());
     }
 
     /// Ends what [`Self::register`] began.
@@ -364,23 +389,19 @@ impl Disks {
     /// The owner of a disk that is known; refuses what cannot be a disk of this node.
     fn admit(&self, wish: &DiskWish) -> Result<Option<mpsc::Sender<Command>>, AgentError> {
         let table = self.table.lock();
+        // A known disk may take the place of another one: two disks that swap their paths change one after the other.
+        if let Some(owner) = table.get(&wish.name).and_then(Entry::owner) {
+            return Ok(Some(owner.clone()));
+        }
         let declared = table.iter().filter(|(_, entry)| entry.owner().is_some());
-        if let Some((other, _)) = declared.clone().find(|(name, entry)| {
-            **name != wish.name && entry.place.as_ref().is_some_and(|place| is_same_place(place, &wish.place))
-        }) {
+        let is_there = |entry: &Entry| entry.place.as_ref().is_some_and(|place| is_same_place(place, &wish.place));
+        if let Some((other, _)) = declared.clone().find(|(_, entry)| is_there(entry)) {
             return Err(AgentError::Exists(format!("disk '{}' is the same device as disk '{other}'", wish.name)));
         }
-        let Some(entry) = table.get(&wish.name).filter(|entry| entry.owner().is_some()) else {
-            if declared.count() >= DISKS_MAX {
-                return Err(invalid("name", &wish.name, format!("a node can have at most {DISKS_MAX} disks")));
-            }
-            return Ok(None);
-        };
-        if entry.place.as_ref().is_some_and(|place| !is_same_place(place, &wish.place)) {
-            let text = format!("disk '{}' is another device: remove it first, or use another name", wish.name);
-            return Err(AgentError::Exists(text));
+        if declared.count() >= DISKS_MAX {
+            return Err(invalid("name", &wish.name, format!("a node can have at most {DISKS_MAX} disks")));
         }
-        Ok(entry.owner().cloned())
+        Ok(None)
     }
 
     /// Forgets a disk; what it holds stays. Absent is fine.
@@ -388,14 +409,26 @@ impl Disks {
     /// # Errors
     /// [`AgentError::Forbidden`] while replicas are on it.
     pub async fn remove(&self, name: &str) -> Result<(), AgentError> {
-        let commands = {
-            let table = self.table.lock();
-            let Some(entry) = table.get(name).filter(|entry| entry.commands.is_some()) else { return Ok(()) };
-            entry.require_empty(name)?;
-            entry.commands.clone()
-        };
+        self.table
+            .lock()
+            .get(name)
+            .filter(|entry| entry.commands.is_some())
+            .map_or(Ok(()), |entry| entry.require_empty(name))?;
+        self.close(name, false).await
+    }
+
+    /// Closes and forgets a disk together with its replicas, whose data stays on it. Absent is fine.
+    ///
+    /// # Errors
+    /// [`AgentError::Unavailable`] while a data plane that cannot be reached may have it open.
+    pub async fn release(&self, name: &str) -> Result<(), AgentError> {
+        self.close(name, true).await
+    }
+
+    async fn close(&self, name: &str, release: bool) -> Result<(), AgentError> {
+        let commands = self.table.lock().get(name).and_then(|entry| entry.commands.clone());
         let Some(commands) = commands else { return Ok(()) };
-        match ask(&commands, REMOVE_DEADLINE, |reply| Command::Remove { reply }).await {
+        match ask(&commands, REMOVE_DEADLINE, |reply| Command::Remove { release, reply }).await {
             // Somebody else asked for the same.
             Err(_) if !self.table.is_declared(name) => Ok(()),
             result => result,

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::node::{DISK_OVERWRITTEN, DISK_REPLACED, DISK_UNLINKED};
+use addax_api::node::{DISK_FOUND, DISK_OVERWRITTEN, DISK_REPLACED, DISK_UNLINKED};
 use addax_api::nqn::replica_nqn;
 use addax_proto::engine_v1 as pb;
 use blobstore_format::SuperBlock;
@@ -86,7 +86,7 @@ impl OwnNames {
 #[derive(Debug)]
 pub(super) enum Command {
     Put { wish: DiskWish, reply: oneshot::Sender<Result<(), AgentError>> },
-    Remove { reply: oneshot::Sender<Result<(), AgentError>> },
+    Remove { release: bool, reply: oneshot::Sender<Result<(), AgentError>> },
 }
 
 pub(super) struct Owner {
@@ -100,7 +100,7 @@ pub(super) struct Owner {
     device: String,
     fingerprint: String,
     usage: Arc<Usage>,
-    /// An lvstore that is there and is to be confirmed.
+    /// The lvstore that is on the device while the disk is not used.
     found: Option<Uuid>,
     /// Keeps others on this machine from the device, and keeps an unlinked file alive while the data plane restarts.
     held: Option<Arc<File>>,
@@ -193,9 +193,9 @@ impl Owner {
                         self.settle().await;
                     }
                     // Who has given up waiting may want something else by now.
-                    Some(Command::Remove { reply }) if reply.is_closed() => {}
-                    Some(Command::Remove { reply }) => {
-                        let result = self.remove().await;
+                    Some(Command::Remove { reply, .. }) if reply.is_closed() => {}
+                    Some(Command::Remove { release, reply }) => {
+                        let result = self.remove(release).await;
                         let gone = result.is_ok();
                         let _ = reply.send(result);
                         if gone {
@@ -230,20 +230,55 @@ impl Owner {
         if wish == self.record.wish {
             return Ok(());
         }
-        // Of two that declare the name at the same moment, the second.
-        if !is_same_place(&self.record.wish.place, &wish.place) {
-            let text = format!("disk '{}' is another device: remove it first, or use another name", self.name());
-            return Err(AgentError::Exists(text));
+        let mut record = DiskRecord { wish, ..self.record.clone() };
+        let is_moved = !is_same_place(&self.record.wish.place, &record.wish.place);
+        if is_moved && !self.is_open_at(&record.wish.place).await {
+            self.leave_place().await?;
+            // The lvstore identifies the disk at its new place, and the device that is found there is recorded.
+            record.identity.iter_mut().for_each(|identity| identity.device.clear());
+            record.forming = None;
         }
-        let record = DiskRecord { wish, ..self.record.clone() };
+        if !matches!(self.state, DiskState::Ready(_)) {
+            // The recorded identity may come from an outdated state directory.
+            record.identity.take_if(|identity| record.wish.uuid.is_some_and(|uuid| uuid != identity.lvstore));
+        }
         self.records.put(&record).await?;
+        self.table.set_place(self.name(), record.wish.place.clone());
         self.record = record;
+        // The monitor watches the old path.
+        self.monitor.take_if(|_| is_moved);
         self.tell();
         Ok(())
     }
 
-    async fn remove(&mut self) -> Result<(), AgentError> {
-        self.table.begin_removal(self.name())?;
+    /// Whether the disk is open on the device that is at this place, as after a rename or with another link to it.
+    async fn is_open_at(&self, place: &Place) -> bool {
+        let (Place::File { path, .. } | Place::Block { path }) = place.clone() else { return false };
+        let Some(held) = self.held.clone().filter(|_| matches!(self.state, DiskState::Ready(_))) else { return false };
+        blocking(move || health::detachment(&held, &path).is_none()).await.unwrap_or(false)
+    }
+
+    /// Closes the device at the old place, unless the disk is in use there.
+    async fn leave_place(&mut self) -> Result<(), AgentError> {
+        let is_lost = matches!(&self.state, DiskState::Away(away) if away.lasting || away.reason == "Unreachable");
+        if let Some(plane) = self.plane().ok().filter(|_| !is_lost)
+            && self.attach(&plane).store().await?.is_some()
+        {
+            let (node, name) = (&self.context.node, self.name());
+            return Err(AgentError::Forbidden(format!(
+                "disk '{name}' is open on another device than the one at its new place; to switch to a duplicate, run \
+                 `addax disk release {node} {name}`, copy the disk, and import the duplicate"
+            )));
+        }
+        self.close().await?;
+        self.held = None;
+        self.found = None;
+        self.away(Away::passing("Starting", "the disk is being opened"));
+        Ok(())
+    }
+
+    async fn remove(&mut self, release: bool) -> Result<(), AgentError> {
+        self.table.begin_removal(self.name(), release)?;
         let result = self.forget().await;
         self.table.end_removal(self.name(), result.is_ok());
         if result.is_ok() {
@@ -255,16 +290,20 @@ impl Owner {
     }
 
     async fn forget(&self) -> Result<(), AgentError> {
+        self.close().await?;
+        self.records.remove(self.name()).await
+    }
+
+    async fn close(&self) -> Result<(), AgentError> {
         match self.plane() {
-            Ok(plane) => self.attach(&plane).close().await?,
+            Ok(plane) => Ok(self.attach(&plane).close().await?),
             // One that has ended has nothing open, and is not given this disk again.
-            Err(_) if self.context.plane.borrow().ended => {}
+            Err(_) if self.context.plane.borrow().ended => Ok(()),
             Err(away) => {
                 let text = format!("whether the disk is still open cannot be seen: {}", away.message);
-                return Err(AgentError::Unavailable(text));
+                Err(AgentError::Unavailable(text))
             }
         }
-        self.records.remove(self.name()).await
     }
 
     // --- the lvstore ---
@@ -321,6 +360,10 @@ impl Owner {
             Err(refusal) => {
                 self.fingerprint = refusal.fingerprint;
                 self.found = refusal.found;
+                if ["DiskChanged", "DeviceChanged"].contains(&refusal.away.reason) {
+                    // The device is another disk's, which may be about to follow it here.
+                    self.held = None;
+                }
                 self.away(refusal.away);
             }
         }
@@ -599,7 +642,9 @@ impl Owner {
             ..pb::Disk::default()
         };
         let recorded = self.record.identity.as_ref().map(|identity| identity.lvstore);
-        disk.uuid = recorded.or(self.found).map(|uuid| uuid.to_string()).unwrap_or_default();
+        let is_offered = matches!(&self.state, DiskState::Away(away) if away.reason == DISK_FOUND);
+        disk.uuid = recorded.or(self.found.filter(|_| is_offered)).map(|uuid| uuid.to_string()).unwrap_or_default();
+        disk.found_uuid = self.found.map(|uuid| uuid.to_string()).unwrap_or_default();
         match &self.state {
             DiskState::Ready(ready) => {
                 disk.cluster_bytes = ready.cluster_bytes;

@@ -24,7 +24,7 @@ async fn connect(plane: &FakePlane) -> PlaneStatus {
 
 fn open(dir: &Path, plane: watch::Receiver<PlaneStatus>, hub: &Hub, shutdown: &CancellationToken) -> Disks {
     let context = DiskContext { node: "n".to_owned(), plane, hub: hub.clone(), shutdown: shutdown.clone() };
-    Disks::open(DiskStore::open(dir).unwrap(), context)
+    Disks::open(DiskStore::open(dir), context)
 }
 
 async fn node() -> Node {
@@ -200,7 +200,7 @@ async fn an_lvstore_that_is_there_is_imported_and_its_lvols_are_counted() {
         let store = disks.values_mut().next().unwrap();
         store.name = "theirs".to_owned();
         store.write_names(&node.file("d"));
-        let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 10 << 20, clusters: 3 };
+        let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 10 << 20, clusters: 3, ..FakeLvol::default() };
         store.lvols.insert("pvc-1".to_owned(), lvol);
     }
     node.disks.put(node.wish("d", true)).await.unwrap();
@@ -320,7 +320,7 @@ async fn bad_requests_name_field_value_and_rule() {
     let twice = pb::PutDiskRequest { name: "e".to_owned(), ..node.wish("d", true) };
     assert!(refused(twice).await.contains("the same device as disk 'd'"));
     let moved = pb::PutDiskRequest { path: node.file("x").display().to_string(), ..node.wish("d", true) };
-    assert!(refused(moved).await.contains("another device"));
+    assert!(refused(moved).await.contains("addax disk release n d"));
     node.disks.remove("absent").await.unwrap();
     assert!(matches!(node.disks.register("absent", "r"), Err(AgentError::NotFound { .. })));
 }

@@ -124,7 +124,7 @@ impl Node {
             disk: "d".to_owned(),
             size_bytes: SIZE,
             create: true,
-            source: None,
+            ..Default::default()
         };
         self.services.replicas.start(request).await.unwrap();
     }
@@ -186,8 +186,10 @@ async fn parts(
     let hub = Hub::default();
     let context =
         DiskContext { node: "n".to_owned(), plane: plane.clone(), hub: hub.clone(), shutdown: shutdown.clone() };
-    let disks = Disks::open(DiskStore::open(dir).unwrap(), context);
+    let disks = Disks::open(DiskStore::open(dir), context);
     let context = ReplicaContext {
+        node: "n".to_owned(),
+        arbiter: Arc::new(arbiter.clone()),
         folder: dir.join("replicas"),
         plane: plane.clone(),
         hub: hub.clone(),
@@ -207,7 +209,7 @@ async fn parts(
         machine: machine.clone(),
         shutdown: shutdown.clone(),
     };
-    let engines = Engines::open(EngineStore::open(dir).unwrap(), context);
+    let engines = Engines::open(EngineStore::open(dir), context);
     Services {
         disks,
         replicas,

@@ -77,12 +77,8 @@ impl Owner {
             self.list_anew().await;
             return Ok(());
         }
-        if disk.store != record.lvstore {
-            let text = format!("the disk of replica '{}' is lvstore {}, not {}", self.name, disk.store, record.lvstore);
-            return Err(AgentError::Damaged(text));
-        }
         if !is_data {
-            self.data_lvol(&disk, &record)?;
+            self.data_lvol(&record)?;
         }
         let part = self.ready_part(&disk, &record, &request, is_data).await?;
         let request = CopyRequest { base: part.base, ..request };
@@ -297,7 +293,7 @@ impl Owner {
     /// Where a snapshot and its base are, for another agent's copy.
     pub(super) fn locate(&self, snapshot: &Uuid, base: Option<&Uuid>) -> Result<Located, AgentError> {
         let disk = self.require_disk()?;
-        self.data_lvol(&disk, self.known_record()?)?;
+        self.data_lvol(self.known_record()?)?;
         let alias = |snapshot: &Uuid| disk.lvol_alias(&snapshot_lvol_name(&self.name, snapshot));
         Ok(Located { lvol: alias(snapshot), base: base.map(alias), disk: disk.clone() })
     }

@@ -35,14 +35,14 @@ pub(super) struct Lvols {
     pub(super) meta: Option<Uuid>,
 }
 
-/// Makes the export of a replica, with nobody but `keep` on its allow-list.
+/// Makes the export of a replica, with only `keep` on its allow-list. Returns whether `keep` is on it.
 pub(super) async fn make(
     plane: &Plane,
     record: &ReplicaRecord,
     lvols: Lvols,
     address: SocketAddr,
     keep: Option<&str>,
-) -> Result<(), AgentError> {
+) -> Result<bool, AgentError> {
     let client = &plane.client;
     let nqn = replica_nqn(&record.replica);
     if let Some(found) = client.find_subsystem(&nqn).await?
@@ -81,7 +81,7 @@ pub(super) async fn make(
     if !found.listens(&listener) {
         client.nvmf_subsystem_add_listener(&nqn, &listener).await?;
     }
-    Ok(())
+    Ok(keep.is_some_and(|host| found.hosts().contains(host)))
 }
 
 /// Takes the export away: nobody is left.

@@ -22,8 +22,8 @@ impl Owner {
             return Ok(());
         }
         let disk = self.require_disk()?;
-        let served = self.data_lvol(&disk, &record)?;
-        if let Some(meta) = record.meta.as_ref().and_then(|area| area.lvol) {
+        let served = self.data_lvol(&record)?;
+        if let Some(meta) = record.meta_lvol() {
             let bytes = MetaArea::bytes_for(size).map_err(|error| AgentError::Internal(error.to_string()))?;
             self.fit(&disk, meta, bytes).await?;
         }

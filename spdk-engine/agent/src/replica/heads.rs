@@ -40,8 +40,15 @@ fn damaged(error: ConfigError) -> AgentError {
 
 /// What a promote makes of a record; whether another lvol is served then.
 pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &HeadWish, epoch: u64) -> Result<bool, AgentError> {
-    let (serves, wanted) = (named(&record.head).map_err(damaged)?, named(&wish.head).map_err(damaged)?);
     let place = record.heads.iter().position(|spare| spare.head == wish.head && spare.lvol.is_some());
+    if std::mem::take(&mut record.head_unconfirmed) {
+        // The name of an lvol does not show that a rebuild has renamed its head, so the only head is the wanted one.
+        if record.heads.is_empty() || record.head == wish.head {
+            (record.head, record.head_of) = (wish.head.clone(), wish.of.clone());
+        }
+        record.heads.iter_mut().for_each(|spare| spare.epoch = epoch);
+    }
+    let (serves, wanted) = (named(&record.head).map_err(damaged)?, named(&wish.head).map_err(damaged)?);
     match change_over(serves.as_ref(), wanted.as_ref(), place.is_some(), wish.member) {
         Over::Stays => return Ok(false),
         Over::Renames => {
@@ -76,7 +83,7 @@ impl Owner {
         let record = self.known_record()?.clone();
         self.check_owner(&record, request.epoch, &request.instance)?;
         let disk = self.require_disk()?;
-        self.data_lvol(&disk, &record)?;
+        self.data_lvol(&record)?;
         let head = request.head.to_string();
         let spare = record.heads.iter().find(|spare| spare.head == head);
         if record.head == head || spare.is_some_and(|spare| spare.left) {
@@ -134,11 +141,11 @@ impl Owner {
 
     async fn tidy(&mut self) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
-        if record.heads.is_empty() {
+        if record.heads.is_empty() || record.head_unconfirmed {
             return Ok(());
         }
         let disk = self.require_disk()?;
-        self.data_lvol(&disk, &record)?;
+        self.data_lvol(&record)?;
         let carried = match &record.meta {
             Some(_) => {
                 // What cannot be read carries nothing.
@@ -182,7 +189,7 @@ impl Owner {
         for alias in left {
             client.bdev_lvol_delete(&alias).await?;
         }
-        // Of a record that cannot be read it is known that lvols of these names were made here.
+        // An interrupted revert may have left a head that the record does not name.
         for lvol in client.lvols_of(&disk.store).await? {
             if head_of_lvol(&self.name, &lvol.name).is_some() {
                 client.bdev_lvol_delete(&lvol.uuid.to_string()).await?;

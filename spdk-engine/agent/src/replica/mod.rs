@@ -1,23 +1,26 @@
 //! Copies of volumes on this node.
 //!
-//! *What it is.* [`Replicas`] finds the replicas in the agent's state and gives each an owner task (see `owner`), which
+//! *What it is.* [`Replicas`] finds the replicas on every disk that is opened, and gives each an owner task (see `owner`), which
 //! alone changes its record, its lvol and its export. Calls are sent to the owner and answered by it, so two calls about one replica
 //! never run at once, and calls about different replicas never wait for each other.
 //!
 //! *Invariants.* A name is used once on a node. Every call has a deadline. Nobody may connect to a replica until a
 //! promote (rules 13 and 14).
 //!
-//! *When things fail.* [`AgentError`]. A replica with damaged state has an owner as well: it is listed with its error,
+//! *When things fail.* [`AgentError`]. A replica with damaged lvols has an owner as well: it is listed with its error,
 //! cannot be started, and can be deleted.
 
 mod chains;
 mod clones;
 mod copies;
 mod export;
+mod foreign;
 mod grow;
 mod heads;
+mod label;
 mod owner;
 mod permit;
+mod restore;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -26,6 +29,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use addax_api::description::DESCRIPTION_BYTES_MAX;
 use addax_api::{name, nqn};
 use addax_proto::engine_v1 as pb;
 use mirror_core::{HeadId, SnapshotId};
@@ -33,7 +37,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::disk::{CLUSTER_BYTES, Disks};
+use crate::arbiter::Arbiter;
+use crate::disk::{CLUSTER_BYTES, Disks, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
@@ -51,13 +56,19 @@ pub use permit::Permit;
 const QUEUE_MAX: usize = 16;
 /// Deadline of a call; a promote may have to drain sessions first.
 const CALL_DEADLINE: Duration = Duration::from_secs(40);
+/// Delay before a disk is searched again after a search has failed.
+const SEARCH_RETRY: Duration = Duration::from_secs(2);
 /// How long draining old sessions may take.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(15);
 
 /// What the owners of replicas share.
 #[derive(Clone, Debug)]
 pub struct ReplicaContext {
-    /// Folder of the replicas' records.
+    /// Name of the node.
+    pub node: String,
+    /// The membership store, against which restored fencing state is checked.
+    pub arbiter: Arc<dyn Arbiter>,
+    /// Directory of the cached replica records.
     pub folder: PathBuf,
     /// The data plane.
     pub plane: watch::Receiver<PlaneStatus>,
@@ -121,6 +132,8 @@ struct ReplicaWish {
     size: u64,
     /// What its data begins as; `None` for empty.
     source: Option<ReplicaSource>,
+    /// The unmanaged lvol that becomes its data; empty for none.
+    adopt_lvol: String,
 }
 
 /// A snapshot that an engine asks a replica for.
@@ -151,34 +164,59 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Finds the replicas in the agent's state and gives each its owner.
+    /// Starts an owner for each cached replica of a declared disk, and from then on for each replica that is found on a disk.
     ///
     /// # Errors
-    /// [`AgentError::Internal`] when the folder cannot be used.
+    /// [`AgentError::Internal`] when the runtime is shutting down.
     pub async fn open(disks: Disks, context: ReplicaContext) -> Result<Self, AgentError> {
         let folder = context.folder.clone();
         let replicas = Self { disks, context, owners: Arc::default(), copy_turn: Arc::new(Semaphore::new(1)) };
-        let found = blocking(move || {
-            let unusable = |error: std::io::Error| AgentError::Internal(format!("{}: {error}", folder.display()));
-            std::fs::create_dir_all(&folder).map_err(unusable)?;
-            let names = state::replica_names(&folder)?.into_iter();
-            let load = |name: String| {
-                let record = state::ReplicaFile::open(&folder, &name);
-                (name, record.ok().and_then(|(_, record)| record))
-            };
-            Ok::<_, AgentError>(names.map(load).collect::<Vec<_>>())
-        })
-        .await??;
-        for (name, record) in found.into_iter().filter(|(name, _)| check_name("name", name).is_ok()) {
-            // Of a damaged record nobody knows the disk.
-            let disk = record.as_ref().map(|record| record.disk.clone()).unwrap_or_default();
-            if record.is_some_and(|record| !record.deleted) {
-                replicas.disks.register_known(&disk, &name);
+        for record in blocking(move || state::cached_replicas(&folder)).await? {
+            if check_name("name", &record.replica).is_ok() && replicas.owner_on(&record.replica, &record.disk).is_ok() {
+                replicas.disks.look(&record.disk);
             }
-            replicas.owner_on(&name, &disk)?;
-            replicas.disks.look(&disk);
         }
+        tokio::spawn(replicas.context.shutdown.clone().run_until_cancelled_owned(replicas.clone().discover()));
         Ok(replicas)
+    }
+
+    /// Searches each disk for replicas once per opening (rule 25).
+    async fn discover(self) {
+        let mut openings = self.disks.openings();
+        let mut searched: BTreeMap<String, Uuid> = BTreeMap::new();
+        loop {
+            let mut failed = false;
+            for (name, disk) in self.disks.ready() {
+                if searched.get(&name) == Some(&disk.opening) {
+                    continue;
+                }
+                match self.search(&name, &disk).await {
+                    Ok(()) => drop(searched.insert(name, disk.opening)),
+                    Err(error) => {
+                        tracing::warn!(disk = name, %error, "not all replicas on the disk are available yet");
+                        failed = true;
+                    }
+                }
+            }
+            tokio::select! {
+                changed = openings.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(SEARCH_RETRY), if failed => {}
+            }
+        }
+    }
+
+    async fn search(&self, name: &str, disk: &ReadyDisk) -> Result<(), AgentError> {
+        let lvols = disk.plane.client.lvols_of(&disk.store).await?;
+        let mut outcome = Ok(());
+        for replica in restore::replica_names(&lvols) {
+            if self.owner(&replica).is_ok_and(|handle| handle.disk == name) {
+                continue;
+            }
+            let found = async { ask(&self.owner_on(&replica, name)?, |reply| Command::Find { reply }).await };
+            outcome = found.await.and(outcome);
+        }
+        self.disks.look(name);
+        outcome
     }
 
     /// Whether a replica of that name is on this node.
@@ -206,22 +244,24 @@ impl Replicas {
             let allowed = format!("names that end in '{}' are those of meta areas", state::META_SUFFIX);
             return Err(invalid("name", &request.name, allowed));
         }
-        if !request.create && !known {
-            return Err(not_found(&request.name));
-        }
-        if !known {
-            // The owner does so again; here an unknown disk is refused before there is an owner.
-            self.disks.register(&request.disk, &request.name)?;
-        }
-        let handle = self.owner_on(&request.name, &request.disk).inspect_err(|_| {
-            // Its owner is on another disk.
-            if !known {
-                self.disks.unregister(&request.disk, &request.name);
-            }
-        })?;
-        let (wish, create) = (ReplicaWish { volume: request.volume, size: request.size_bytes, source }, request.create);
+        let handle = self.owner_on(&request.name, &request.disk)?;
+        let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, .. } = request;
+        let wish = ReplicaWish { volume, size, source, adopt_lvol };
         // If nothing is made, the owner itself frees the name: this call may be given up before the answer.
         ask(&handle, |reply| Command::Start { wish, create, reply }).await
+    }
+
+    /// Stores the description of a replica's volume in the replica label.
+    ///
+    /// # Errors
+    /// See [`AgentError`].
+    pub async fn set_description(&self, name: &str, description: String) -> Result<pb::Replica, AgentError> {
+        if description.len() > DESCRIPTION_BYTES_MAX {
+            let allowed = format!("at most {DESCRIPTION_BYTES_MAX} bytes are allowed");
+            return Err(invalid("description", &format!("{} bytes", description.len()), allowed));
+        }
+        let handle = self.owner(name)?;
+        ask(&handle, |reply| Command::Describe { description, reply }).await
     }
 
     /// Takes the export away.
@@ -247,13 +287,11 @@ impl Replicas {
     /// [`AgentError::Forbidden`] when it does.
     pub async fn delete_by(&self, name: &str, disk: &str, permit: Option<Permit>) -> Result<(), AgentError> {
         check_name("name", name)?;
-        if !self.has(name) {
-            // An lvol without a record is nobody's: it is listed, not deleted (rule 22).
-            return Ok(());
-        }
-        let handle = self.owner_on(name, disk)?;
-        let disk_name = disk.to_owned();
-        ask(&handle, |reply| Command::Delete { disk: disk_name, permit, reply }).await?;
+        let handle = match self.owner_on(name, disk) {
+            Err(AgentError::NotFound { .. }) => return Ok(()),
+            handle => handle?,
+        };
+        ask(&handle, |reply| Command::Delete { permit, reply }).await?;
         self.context.hub.remove(Key::Replica(name.to_owned()));
         Ok(())
     }
@@ -392,12 +430,14 @@ impl Replicas {
     fn owner_on(&self, name: &str, disk: &str) -> Result<Handle, AgentError> {
         let mut owners = self.lock();
         if let Some(handle) = owners.get(name).filter(|handle| !handle.commands.is_closed()) {
-            if handle.disk != disk && !handle.disk.is_empty() {
+            if handle.disk != disk {
                 let text = format!("replica '{name}' is on disk '{}', not on '{disk}'", handle.disk);
                 return Err(AgentError::Exists(text));
             }
             return Ok(handle.clone());
         }
+        // From here on the disk cannot be removed, unless its replicas are released.
+        self.disks.register(disk, name)?;
         owners.retain(|_, handle| !handle.commands.is_closed());
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         let owner = Owner::new(name, disk, self.disks.clone(), self.context.clone());

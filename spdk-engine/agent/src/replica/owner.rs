@@ -12,11 +12,12 @@
 //! - Also a promote to the same `(g, e)` ends and drains what is there: every session begins on a quiet disk.
 //! - Whether it should run is durable, so that a restart of agent and data plane needs no manager.
 //! - A record is made only where no lvol of the name is, and before that lvol. So an lvol that its record does not name
-//!   yet was made for it and holds nothing, and an lvol without a record is nobody's: it is never taken for a replica,
-//!   and never deleted (rule 22). Only of a record that cannot be read it is known that an lvol was made.
-//! - The meta lvol is made, and deleted, after the data's. It has to read as zeroes when it is new: one that the record
+//!   yet was made for it and holds nothing. An lvol without a record or a meta lvol is unmanaged: it is never taken for a
+//!   replica, and never deleted (rule 22).
+//! - A disk is not used until the record has been compared with it, once per opening (see `label`).
+//! - The meta lvol carries the label, so it is created after the data lvol and deleted last. It has to read as zeroes when it is new: one that the record
 //!   does not name yet is deleted and made again, since a thin lvol that was never written does.
-//! - The disk counts the replica from before its record is made. An owner whose start made nothing ends, and its name is
+//! - The disk counts the replica from before its record is made. An owner without a record ends, and its name is
 //!   free; whoever asked need not be there any more.
 //!
 //! *When things fail.* A disk that is opened again (its device or its data plane was away) is given the export again,
@@ -37,11 +38,11 @@ use super::export::Lvols;
 use super::heads::{TIDY, promoted_to};
 use super::permit::{Permit, read_superblock};
 use super::snapshots::Listing;
-use super::{HeadRequest, Promotion, ReplicaContext, ReplicaWish, SnapshotRequest, export, host_nqn};
-use crate::disk::{CLUSTER_BYTES, DiskState, Disks, ReadyDisk, Usage};
-use crate::error::{AgentError, blocking};
+use super::{HeadRequest, Promotion, ReplicaContext, ReplicaWish, SnapshotRequest, export, foreign, host_nqn};
+use crate::disk::{Away, CLUSTER_BYTES, DiskState, Disks, ReadyDisk, Usage};
+use crate::error::AgentError;
 use crate::hub::Key;
-use crate::state::{self, BLOCK_SIZE, MetaArea, ReplicaFile, ReplicaRecord, meta_lvol_name};
+use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, meta_lvol_name};
 
 /// Pause before a failed export is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -53,7 +54,9 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 pub(super) enum Command {
     Start { wish: ReplicaWish, create: bool, reply: Reply<pb::Replica> },
     Stop { reply: Reply<()> },
-    Delete { disk: String, permit: Option<Permit>, reply: Reply<()> },
+    Delete { permit: Option<Permit>, reply: Reply<()> },
+    Find { reply: Reply<()> },
+    Describe { description: String, reply: Reply<pb::Replica> },
     Promote { promotion: Promotion, reply: Reply<pb::Replica> },
     Snapshot { request: SnapshotRequest, reply: Reply<pb::ReplicaSnapshot> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<()> },
@@ -82,13 +85,16 @@ enum Export {
 
 pub(super) struct Owner {
     pub(super) name: String,
-    disk: String,
+    pub(super) disk: String,
     disks: Disks,
     disk_state: watch::Receiver<DiskState>,
     disk_usage: watch::Receiver<Arc<Usage>>,
-    context: ReplicaContext,
-    file: Option<ReplicaFile>,
+    pub(super) context: ReplicaContext,
     pub(super) record: Option<ReplicaRecord>,
+    /// The opening of the disk with which the record was compared.
+    pub(super) restored: Option<Uuid>,
+    /// Whether the promoted epoch is known not to have rolled back (rule 25).
+    fenced: bool,
     export: Export,
     /// There may be an export that is not wanted: no data plane has yet said that it is gone.
     may_linger: bool,
@@ -114,8 +120,9 @@ impl Owner {
             disk_state,
             disk_usage,
             context,
-            file: None,
             record: None,
+            restored: None,
+            fenced: false,
             export: Export::Stopped,
             may_linger: true,
             listing: Listing::default(),
@@ -128,45 +135,28 @@ impl Owner {
 
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         self.load().await;
+        // The replica exists, or a command has asked for it: from then on an owner without a record has nothing to do.
+        let mut begun = self.record.is_some();
         self.disk_state.mark_unchanged();
         self.settle().await;
         let shutdown = self.context.shutdown.clone();
         loop {
-            if self.is_deleted() && self.bury().await {
-                return;
+            self.end_if_gone().await;
+            if begun && self.record.is_none() {
+                return self.end(&mut commands);
             }
             let ready = matches!(&*self.disk_state.borrow(), DiskState::Ready(_));
             let lingers = self.may_linger && self.is_unwanted();
             let has_spares = ready && self.record.as_ref().is_some_and(|record| !record.heads.is_empty());
             let unsettled = matches!(self.export, Export::Waiting(_)) || self.is_deleted() || self.must_list();
-            let retry = ready && (unsettled || lingers);
+            let retry = (ready && (unsettled || lingers || self.lacks_label())) || self.is_released();
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                command = commands.recv() => match command {
-                    Some(Command::Delete { disk, permit, reply }) => {
-                        let result = self.delete(&disk, permit).await;
-                        let gone = result.is_ok() && !self.is_deleted();
-                        let _ = reply.send(result);
-                        if gone {
-                            return;
-                        }
-                    }
-                    Some(Command::Start { wish, create, reply }) => {
-                        let result = self.start(wish, create).await;
-                        let made_nothing = self.is_nothing();
-                        if made_nothing {
-                            self.disks.unregister(&self.disk, &self.name);
-                            // Before the answer: from now on the name is free.
-                            commands.close();
-                        }
-                        let _ = reply.send(result);
-                        if made_nothing {
-                            return;
-                        }
-                    }
-                    Some(command) => self.apply(command).await,
-                    None => return,
-                },
+                command = commands.recv() => {
+                    let Some(command) = command else { return };
+                    begun = true;
+                    self.apply(command, &mut commands).await;
+                }
                 changed = self.disk_state.changed() => match changed {
                     Ok(()) => self.settle().await,
                     Err(_) => return,
@@ -180,8 +170,33 @@ impl Owner {
         }
     }
 
-    async fn apply(&mut self, command: Command) {
+    /// Frees the name of a replica that has no record.
+    fn end(&self, commands: &mut mpsc::Receiver<Command>) {
+        // A later owner of the name may have registered itself since the queue was closed.
+        if !commands.is_closed() {
+            self.disks.unregister(&self.disk, &self.name);
+            self.context.hub.remove(Key::Replica(self.name.clone()));
+            commands.close();
+        }
+    }
+
+    async fn apply(&mut self, command: Command, commands: &mut mpsc::Receiver<Command>) {
+        if self.is_unrestored() {
+            self.settle().await;
+        }
         match command {
+            Command::Start { wish, create, reply } => {
+                let result = self.start(wish, create).await;
+                self.reply_last(commands, reply, result);
+            }
+            Command::Delete { permit, reply } => {
+                let result = self.delete(permit).await;
+                self.reply_last(commands, reply, result);
+            }
+            Command::Find { reply } => self.reply_last(commands, reply, self.require_disk().map(drop)),
+            Command::Describe { description, reply } => {
+                let _ = reply.send(self.set_description(description).await);
+            }
             Command::Stop { reply } => {
                 let _ = reply.send(self.stop().await);
             }
@@ -214,19 +229,29 @@ impl Owner {
             Command::Locate { snapshot, base, reply } => {
                 let _ = reply.send(self.locate(&snapshot, base.as_ref()));
             }
-            // Handled by `run`, since they may end the owner.
-            Command::Start { reply, .. } => drop(reply),
-            Command::Delete { reply, .. } => drop(reply),
         }
+    }
+
+    /// Replies to a command that may leave no replica. In that case the name is free before the caller has the response.
+    fn reply_last<T>(&self, commands: &mut mpsc::Receiver<Command>, reply: Reply<T>, result: Result<T, AgentError>) {
+        if self.record.is_none() {
+            self.end(commands);
+        }
+        let _ = reply.send(result);
     }
 
     fn is_damaged(&self) -> bool {
         matches!(self.export, Export::Damaged(_))
     }
 
-    /// Whether there is no replica of this name, not even a damaged one.
-    fn is_nothing(&self) -> bool {
-        self.record.is_none() && !self.is_damaged()
+    /// Whether the disk was removed from this node with the replica on it.
+    fn is_released(&self) -> bool {
+        matches!(&*self.disk_state.borrow(), DiskState::Away(away) if away.reason == "NotDeclared")
+    }
+
+    /// Whether the disk is open, but the record has not been compared with it yet.
+    fn is_unrestored(&self) -> bool {
+        matches!(&*self.disk_state.borrow(), DiskState::Ready(disk) if self.restored != Some(disk.opening))
     }
 
     /// Whether there is a replica that is to be stopped.
@@ -238,71 +263,20 @@ impl Owner {
         self.record.as_ref().is_some_and(|record| record.deleted)
     }
 
+    fn disk_now(&self) -> DiskState {
+        match self.disk_state.borrow().clone() {
+            DiskState::Ready(disk) if self.restored != Some(disk.opening) => {
+                DiskState::Away(Away::passing("Starting", "the replica label has not been read yet"))
+            }
+            state => state,
+        }
+    }
+
     pub(super) fn require_disk(&self) -> Result<Arc<ReadyDisk>, AgentError> {
-        match &*self.disk_state.borrow() {
-            DiskState::Ready(ready) => Ok(ready.clone()),
+        match self.disk_now() {
+            DiskState::Ready(ready) => Ok(ready),
             DiskState::Away(away) => Err(AgentError::Unavailable(format!("disk '{}': {}", self.disk, away.message))),
         }
-    }
-
-    // --- the record ---
-
-    /// Reads the record; what is damaged is kept as the state.
-    async fn load(&mut self) {
-        let (folder, name) = (self.context.folder.clone(), self.name.clone());
-        match blocking(move || ReplicaFile::open(&folder, &name)).await {
-            Ok(Ok((file, record))) => {
-                self.file = Some(file);
-                if let Some(disk) = record.as_ref().map(|record| record.disk.clone()).filter(|disk| *disk != self.disk)
-                {
-                    // The owner of a damaged record does not know it, or has it from a caller.
-                    self.go_to(disk);
-                }
-                self.record = record;
-            }
-            Ok(Err(error)) => self.export = Export::Damaged(error.to_string()),
-            Err(error) => self.export = Export::Damaged(error.to_string()),
-        }
-    }
-
-    /// From now on the replica is one of this disk.
-    fn go_to(&mut self, disk: String) {
-        self.disks.unregister(&self.disk, &self.name);
-        self.disks.register_known(&disk, &self.name);
-        self.disk_state = self.disks.state(&disk);
-        self.disk_usage = self.disks.usage(&disk);
-        self.disk = disk;
-    }
-
-    /// Makes a record durable. On failure it is read again before the next use, because it is unknown which one is on
-    /// the disk.
-    pub(super) async fn save(&mut self, record: ReplicaRecord) -> Result<(), AgentError> {
-        let lost = || AgentError::Internal("the replica's record is not open".to_owned());
-        let mut file = self.file.take().ok_or_else(lost)?;
-        let work = move || {
-            let saved = file.save(&record);
-            (file, record, saved)
-        };
-        let (file, record, saved) = blocking(work).await?;
-        match saved {
-            Ok(()) => {
-                self.file = Some(file);
-                self.record = Some(record);
-                Ok(())
-            }
-            Err(error) => {
-                self.load().await;
-                Err(error.into())
-            }
-        }
-    }
-
-    /// Removes the record, also one that cannot be read.
-    async fn forget(&mut self) -> Result<(), AgentError> {
-        self.file = None;
-        self.record = None;
-        let (folder, name) = (self.context.folder.clone(), self.name.clone());
-        Ok(blocking(move || state::remove_replica(&folder, &name)).await??)
     }
 
     // --- commands ---
@@ -311,12 +285,6 @@ impl Owner {
         if self.is_damaged() {
             // What was damaged may have been repaired by hand.
             self.export = Export::Stopped;
-            self.load().await;
-        }
-        if let Export::Damaged(reason) = &self.export {
-            let error = AgentError::Damaged(reason.clone());
-            self.tell();
-            return Err(error);
         }
         let size = wish.size;
         let mut record = match &self.record {
@@ -326,7 +294,10 @@ impl Owner {
             }
             Some(record) => self.check_same(record, &wish, create)?.clone(),
             None if create => self.new_record(wish).await?,
-            None => return Err(AgentError::NotFound { kind: "replica", name: self.name.clone() }),
+            None => {
+                self.require_disk()?;
+                return Err(AgentError::NotFound { kind: "replica", name: self.name.clone() });
+            }
         };
         if self.record.is_none() || !record.running {
             record.running = true;
@@ -352,8 +323,8 @@ impl Owner {
             let text = format!("replica '{}' is of volume '{}', not of '{volume}'", self.name, record.volume);
             return Err(AgentError::Exists(text));
         }
-        // To start what is there nobody has to know what it began as.
-        if record.source != *source && (create || source.is_some()) {
+        // The source of a record that was derived from the lvols may differ from the original one.
+        if create && record.source != *source {
             let text = format!("replica '{}' began as {:?}, not as {source:?}", self.name, record.source);
             return Err(AgentError::Exists(text));
         }
@@ -362,9 +333,7 @@ impl Owner {
 
     /// The record of a replica that is to be made; refused where an lvol of its name is, or a snapshot that it is to
     /// begin as is not.
-    async fn new_record(&self, wish: ReplicaWish) -> Result<ReplicaRecord, AgentError> {
-        // From here on the disk cannot be removed.
-        self.disks.register(&self.disk, &self.name)?;
+    async fn new_record(&mut self, wish: ReplicaWish) -> Result<ReplicaRecord, AgentError> {
         let disk = self.require_disk()?;
         if disk.block_bytes != BLOCK_SIZE {
             let text =
@@ -381,34 +350,35 @@ impl Owner {
                 )));
             }
         }
-        let ReplicaWish { volume, size, source } = wish;
+        let ReplicaWish { volume, size, source, adopt_lvol } = wish;
         if let Some(source) = &source {
             self.check_source(&disk, source).await?;
         }
         let created = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        Ok(ReplicaRecord {
+        let record = ReplicaRecord {
             replica: self.name.clone(),
             volume,
             size,
             disk: self.disk.clone(),
             lvstore: disk.store,
-            lvol: None,
             source,
             meta: Some(MetaArea::default()),
             uuid: Uuid::new_v4(),
-            lineage: String::new(),
-            promoted_epoch: 0,
-            promoted_instance: String::new(),
             created,
-            running: false,
-            deleted: false,
-            head: String::new(),
-            head_of: String::new(),
-            lvol_name: None,
-            heads: Vec::new(),
-            part: None,
-            copied: Default::default(),
-        })
+            ..ReplicaRecord::default()
+        };
+        self.fenced = true;
+        if adopt_lvol.is_empty() { Ok(record) } else { foreign::plan(&disk, record, &adopt_lvol).await }
+    }
+
+    async fn set_description(&mut self, description: String) -> Result<pb::Replica, AgentError> {
+        self.require_disk()?;
+        let record = self.known_record()?.clone();
+        if record.description != description {
+            self.save(ReplicaRecord { description, ..record }).await?;
+            self.tell();
+        }
+        Ok(self.describe())
     }
 
     async fn stop(&mut self) -> Result<(), AgentError> {
@@ -444,10 +414,13 @@ impl Owner {
     }
 
     /// Removes the lvol and then the record. Of a disk that is gone for long the record stays, as deleted.
-    async fn delete(&mut self, disk: &str, permit: Option<Permit>) -> Result<(), AgentError> {
-        if self.disk.is_empty() {
-            // The record is damaged; the caller knows the disk.
-            self.go_to(disk.to_owned());
+    async fn delete(&mut self, permit: Option<Permit>) -> Result<(), AgentError> {
+        if self.record.is_none() {
+            // The disk may hold the replica, unless it has been searched or is gone.
+            return match self.disk_now() {
+                DiskState::Away(away) if !away.lasting => self.require_disk().map(drop),
+                _ => Ok(()),
+            };
         }
         if self.is_deleted() {
             return Ok(());
@@ -460,21 +433,17 @@ impl Owner {
         if !self.is_damaged() {
             self.export = Export::Stopped;
         }
-        let state = self.disk_state.borrow().clone();
-        match state {
+        match self.disk_now() {
             DiskState::Ready(disk) => self.destroy(&disk).await?,
             DiskState::Away(away) if !away.lasting => return self.require_disk().map(drop),
             DiskState::Away(_) => {
                 if let Some(record) = self.record.clone() {
                     self.save(ReplicaRecord { deleted: true, running: false, ..record }).await?;
-                    self.disks.unregister(&self.disk, &self.name);
-                    return Ok(());
                 }
+                return Ok(());
             }
         }
-        self.forget().await?;
-        self.export = Export::Stopped;
-        self.disks.unregister(&self.disk, &self.name);
+        self.forget().await;
         self.disks.look(&self.disk);
         Ok(())
     }
@@ -482,8 +451,7 @@ impl Owner {
     /// Whether the record lets the data go (rule 22). Of a disk that is gone for long there is nothing to read.
     async fn check_permit(&self, permit: &Permit) -> Result<(), AgentError> {
         let Some(record) = &self.record else { return Ok(()) };
-        let state = self.disk_state.borrow().clone();
-        let superblock = match state {
+        let superblock = match self.disk_now() {
             DiskState::Ready(disk) => read_superblock(&disk, record).await?,
             DiskState::Away(away) if !away.lasting => return self.require_disk().map(drop),
             DiskState::Away(_) => None,
@@ -494,40 +462,31 @@ impl Owner {
     async fn destroy(&self, disk: &ReadyDisk) -> Result<(), AgentError> {
         let known =
             |lvol: Option<Uuid>, name: &str| lvol.map_or_else(|| disk.lvol_alias(name), |uuid| uuid.to_string());
-        let meta_name = meta_lvol_name(&self.name);
-        let (data, meta) = match &self.record {
-            Some(record) if record.lvstore != disk.store => return Ok(()),
-            Some(ReplicaRecord { lvol, meta, .. }) => {
-                (known(*lvol, &self.name), meta.as_ref().map(|meta| known(meta.lvol, &meta_name)))
-            }
-            // A record that cannot be read says that lvols of these names were made here.
-            None if self.is_damaged() => (known(None, &self.name), Some(known(None, &meta_name))),
-            None => return Ok(()),
-        };
-        tracing::info!(replica = %self.name, disk = %self.disk, data, meta, "deleting the data");
-        for lvol in [Some(data), meta].into_iter().flatten() {
-            disk.plane.client.bdev_lvol_delete(&lvol).await?;
-        }
+        let Some(ReplicaRecord { lvol, meta, .. }) = &self.record else { return Ok(()) };
+        let data = known(*lvol, &self.name);
+        tracing::info!(replica = %self.name, disk = %self.disk, data, "deleting the data");
+        disk.plane.client.bdev_lvol_delete(&data).await?;
         self.destroy_heads(disk).await?;
-        self.destroy_snapshots(disk).await
+        self.destroy_snapshots(disk).await?;
+        if let Some(meta) = meta {
+            disk.plane.client.bdev_lvol_delete(&known(meta.lvol, &meta_lvol_name(&self.name))).await?;
+        }
+        Ok(())
     }
 
-    /// Ends a deletion that had to wait for its disk; true when there is nothing left.
-    async fn bury(&mut self) -> bool {
-        let state = self.disk_state.borrow().clone();
-        let destroyed = match state {
-            DiskState::Ready(disk) => self.destroy(&disk).await,
-            DiskState::Away(away) if away.reason == "NotDeclared" => Ok(()),
-            DiskState::Away(_) => return false,
+    /// Forgets a replica whose disk was released, and completes a deletion that had to wait for its disk.
+    async fn end_if_gone(&mut self) {
+        let ended = match self.disk_now() {
+            _ if self.record.is_none() => return,
+            _ if self.is_released() => self.unmake().await,
+            DiskState::Ready(disk) if self.is_deleted() => self.destroy(&disk).await,
+            _ if self.is_deleted() => return self.disks.unregister(&self.disk, &self.name),
+            _ => return,
         };
-        let ended = match destroyed {
+        match ended {
             Ok(()) => self.forget().await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = &ended {
-            tracing::warn!(replica = %self.name, %error, "cannot remove what is left of a deleted replica yet");
+            Err(error) => tracing::warn!(replica = %self.name, %error, "cannot remove the replica from this node yet"),
         }
-        ended.is_ok()
     }
 
     async fn promote(&mut self, promotion: Promotion) -> Result<pb::Replica, AgentError> {
@@ -549,6 +508,7 @@ impl Owner {
             Export::Waiting(reason) => return Err(AgentError::Unavailable(reason.clone())),
             Export::Damaged(reason) => return Err(AgentError::Damaged(reason.clone())),
         }
+        let is_checked = self.fenced || self.check_membership(&promotion).await?;
         let mut next = ReplicaRecord {
             promoted_epoch: promotion.epoch,
             promoted_instance: promotion.instance.clone(),
@@ -563,6 +523,7 @@ impl Owner {
         if next != record {
             self.save(next).await?;
         }
+        self.fenced = is_checked;
         if changes {
             self.export_anew().await?;
         }
@@ -608,7 +569,8 @@ impl Owner {
                 format!("replica '{}' is of volume '{}', not of '{}'", self.name, record.volume, promotion.volume);
             return Err(AgentError::Forbidden(text));
         }
-        let same = record.promoted_epoch == promotion.epoch;
+        // A record that was derived from the lvols names no engine.
+        let same = record.promoted_epoch == promotion.epoch && !record.promoted_instance.is_empty();
         let other = record.promoted_instance != promotion.instance || record.lineage != promotion.lineage;
         if record.promoted_epoch > promotion.epoch || (same && other) {
             return Err(AgentError::Superseded(format!(
@@ -628,6 +590,14 @@ impl Owner {
 
     /// Brings the export to where it should be, as far as that can be done now.
     pub(super) async fn settle(&mut self) {
+        let state = self.disk_state.borrow().clone();
+        if let DiskState::Ready(disk) = state
+            && let Err(error) = self.restore(&disk).await
+        {
+            self.export = Export::Waiting(format!("cannot restore the replica record: {error}"));
+            self.may_linger = true;
+            return self.tell();
+        }
         if let Some(record) = self.record.clone().filter(|record| record.running)
             && !self.is_damaged()
         {
@@ -678,7 +648,11 @@ impl Owner {
             Err(error) => Err(error),
         };
         match made {
-            Ok(()) => Export::Running { opening: disk.opening, instance: disk.plane.instance.clone() },
+            Ok(kept) => {
+                // A data plane that still admits the promoted engine has been running since that promote.
+                self.fenced |= kept;
+                Export::Running { opening: disk.opening, instance: disk.plane.instance.clone() }
+            }
             Err(error @ AgentError::Damaged(_)) => Export::Damaged(error.to_string()),
             Err(error) => {
                 tracing::warn!(replica = %self.name, %error, "cannot export the replica yet");
@@ -750,8 +724,10 @@ impl Owner {
     /// The replica's lvol. It is made only for a record that names none yet.
     async fn ensure_lvol(&mut self, disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Uuid, AgentError> {
         let damaged = |text: String| Err(AgentError::Damaged(text));
-        if disk.store != record.lvstore {
-            return damaged(format!("disk '{}' is lvstore {}, not {}", self.disk, disk.store, record.lvstore));
+        if let (None, Some(foreign)) = (record.lvol, &record.foreign) {
+            foreign::take_over(disk, record, foreign).await?;
+            self.fit(disk, foreign.uuid, record.size).await?;
+            return self.save_lvol(record, foreign.uuid).await;
         }
         if let (None, Some(source)) = (record.lvol, &record.source) {
             let lvol = self.clone_lvol(disk, source, record.size).await?;
@@ -790,8 +766,7 @@ impl Owner {
 
     pub(super) fn tell(&self) {
         // A name that was asked for but never made is nothing to tell of.
-        let is_there = self.record.is_some() && !self.is_deleted();
-        if is_there || matches!(self.export, Export::Damaged(_)) {
+        if self.record.is_some() && !self.is_deleted() {
             self.context.hub.set(Key::Replica(self.name.clone()), Object::Replica(self.describe()));
         }
     }
@@ -841,6 +816,7 @@ impl Owner {
             head_of: record.map(|record| record.head_of.clone()).unwrap_or_default(),
             source_snapshot: record.and_then(ReplicaRecord::began_as).map(|uuid| uuid.to_string()).unwrap_or_default(),
             copying: self.copying_now(),
+            description: record.map(|record| record.description.clone()),
         }
     }
 }

@@ -73,8 +73,10 @@ impl Permit {
         let mut knows = match superblock {
             Some(superblock) => ReplicaKnows::of(superblock, promoted),
             None => {
+                // A record that was derived from the lvols has no lineage.
+                let lineage = if replica.lineage.is_empty() { self.record.lineage.as_str() } else { &replica.lineage };
                 let record = Config {
-                    lineage: Lineage::new(&replica.lineage).map_err(damaged)?,
+                    lineage: Lineage::new(lineage).map_err(damaged)?,
                     config_number: ConfigNumber(0),
                     in_sync: BTreeSet::new(),
                     rebuilding: BTreeSet::new(),
@@ -100,7 +102,7 @@ pub(super) async fn read_superblock(
     replica: &ReplicaRecord,
 ) -> Result<Option<Superblock>, AgentError> {
     let plane = &disk.plane;
-    let lvol = replica.meta.as_ref().and_then(|meta| meta.lvol).filter(|_| plane.has_mirror());
+    let lvol = replica.meta_lvol().filter(|_| plane.has_mirror());
     let Some(lvol) = lvol else { return Ok(None) };
     let found = plane.client.find_bdev(&disk.lvol_alias(&meta_lvol_name(&replica.replica))).await?;
     if found.is_none_or(|bdev| bdev.uuid != lvol.to_string()) {
@@ -116,7 +118,6 @@ pub(super) async fn read_superblock(
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use uuid::Uuid;
 
     fn permit(over: &[&str]) -> Permit {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
@@ -132,29 +133,7 @@ mod tests {
     }
 
     fn replica(name: &str, promoted_epoch: u64, lineage: &str) -> ReplicaRecord {
-        ReplicaRecord {
-            replica: name.to_owned(),
-            volume: "v".to_owned(),
-            size: 1 << 20,
-            disk: "d".to_owned(),
-            lvstore: Uuid::nil(),
-            lvol: None,
-            source: None,
-            meta: None,
-            uuid: Uuid::nil(),
-            lineage: lineage.to_owned(),
-            promoted_epoch,
-            promoted_instance: String::new(),
-            created: 0,
-            running: false,
-            deleted: false,
-            head: String::new(),
-            head_of: String::new(),
-            lvol_name: None,
-            heads: Vec::new(),
-            part: None,
-            copied: BTreeSet::new(),
-        }
+        ReplicaRecord { lineage: lineage.to_owned(), promoted_epoch, ..crate::state::tests::record(name) }
     }
 
     fn superblock(number: u64, lineage: &str) -> Superblock {

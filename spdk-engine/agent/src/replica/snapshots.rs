@@ -61,7 +61,7 @@ impl Owner {
         let record = self.known_record()?;
         self.check_owner(record, request.epoch, &request.instance)?;
         let disk = self.require_disk()?;
-        let lvol = self.data_lvol(&disk, record)?;
+        let lvol = self.data_lvol(record)?;
         let there = || format!("replica '{}' has a snapshot {} of another attempt", self.name, request.snapshot);
         // One that it gets from others was taken long ago: this request is as old.
         let gets = record.part.as_ref().is_some_and(|part| part.snapshot == request.snapshot);
@@ -79,7 +79,7 @@ impl Owner {
     pub(super) async fn delete_snapshot(&mut self, snapshot: &Uuid) -> Result<(), AgentError> {
         let disk = self.require_disk()?;
         let record = self.known_record()?.clone();
-        self.data_lvol(&disk, &record)?;
+        self.data_lvol(&record)?;
         // What is being copied onto it would keep it.
         if record.part.is_some_and(|part| part.snapshot == *snapshot || part.base == Some(*snapshot)) {
             self.discard_part(&disk).await?;
@@ -93,7 +93,7 @@ impl Owner {
     pub(super) async fn list_snapshots(&self) -> Result<Vec<pb::ReplicaSnapshot>, AgentError> {
         let disk = self.require_disk()?;
         let record = self.known_record()?;
-        self.data_lvol(&disk, record)?;
+        self.data_lvol(record)?;
         let found = self.find_snapshots(&disk).await?;
         let told = |(snapshot, lvol): (Uuid, Lvol)| pb::ReplicaSnapshot {
             snapshot: snapshot.to_string(),
@@ -159,12 +159,8 @@ impl Owner {
         record.ok_or_else(|| AgentError::NotFound { kind: "replica", name: self.name.clone() })
     }
 
-    /// The replica's lvol, on the disk that it was made on.
-    pub(super) fn data_lvol(&self, disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Uuid, AgentError> {
-        if disk.store != record.lvstore {
-            let text = format!("the disk of replica '{}' is lvstore {}, not {}", self.name, disk.store, record.lvstore);
-            return Err(AgentError::Damaged(text));
-        }
+    /// The replica's data lvol.
+    pub(super) fn data_lvol(&self, record: &ReplicaRecord) -> Result<Uuid, AgentError> {
         record.lvol.ok_or_else(|| AgentError::Unavailable(format!("replica '{}' has no lvol yet", self.name)))
     }
 }

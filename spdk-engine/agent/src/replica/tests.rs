@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
+use crate::arbiter::MemoryArbiter;
 use crate::disk::{DiskContext, DiskState};
 use crate::fake_plane::{Fabric, FakeLvol, FakePlane, FakeStore, ready_disk};
 use crate::state::DiskStore;
@@ -14,6 +15,7 @@ use uuid::Uuid;
 mod clones;
 mod copies;
 mod grow;
+mod restore;
 
 struct Node {
     plane: FakePlane,
@@ -48,10 +50,22 @@ async fn open(
     hub: &Hub,
     shutdown: &CancellationToken,
 ) -> (Disks, Replicas) {
+    open_with(dir, plane, hub, shutdown, &MemoryArbiter::default()).await
+}
+
+async fn open_with(
+    dir: &Path,
+    plane: watch::Receiver<PlaneStatus>,
+    hub: &Hub,
+    shutdown: &CancellationToken,
+    arbiter: &MemoryArbiter,
+) -> (Disks, Replicas) {
     let context =
         DiskContext { node: "n".to_owned(), plane: plane.clone(), hub: hub.clone(), shutdown: shutdown.clone() };
-    let disks = Disks::open(DiskStore::open(dir).unwrap(), context);
+    let disks = Disks::open(DiskStore::open(dir), context);
     let context = ReplicaContext {
+        node: "n".to_owned(),
+        arbiter: Arc::new(arbiter.clone()),
         folder: dir.join("replicas"),
         plane,
         hub: hub.clone(),
@@ -82,7 +96,7 @@ fn request(create: bool) -> pb::StartReplicaRequest {
         disk: "d".to_owned(),
         size_bytes: 1 << 20,
         create,
-        source: None,
+        ..Default::default()
     }
 }
 
@@ -174,9 +188,7 @@ async fn a_promote_waits_for_old_sessions_to_drain_before_it_is_durable() {
         // The old host is out, its session still there: nobody new may come in and nothing may be durable yet.
         node.plane.wait_until("polled for the old session", |s| s.called("get_controllers").len() >= 6).await;
         assert!(hosts(&node.plane).is_empty());
-        let folder = node.dir.path().join("replicas");
-        let (_, record) = state::ReplicaFile::open(&folder, "v-r-1").unwrap();
-        assert_eq!(record.unwrap().promoted_epoch, 1);
+        assert_eq!(record_of(&node).promoted_epoch, 1);
         assert!(!promote.is_finished());
         node.plane.drain(NQN);
         assert_eq!(promote.await.unwrap().unwrap().promoted_epoch, 2);
@@ -279,33 +291,6 @@ async fn stop_and_delete_are_idempotent() {
 }
 
 #[tokio::test]
-async fn damaged_state_is_told_refused_and_deletable() {
-    let node = node(false).await;
-    node.replicas.start(request(true)).await.unwrap();
-    node.replicas.promote("v-r-1", promotion(1, "e")).await.unwrap();
-    let folder = node.dir.path().join("replicas");
-    for slot in ["a", "b"] {
-        std::fs::write(folder.join(format!("v-r-1.{slot}")), b"rubbish").unwrap();
-    }
-    let hub = Hub::default();
-    node.shutdown.cancel();
-    let shutdown = CancellationToken::new();
-    let (disks, again) = open(node.dir.path(), node.status.subscribe(), &hub, &shutdown).await;
-    let mut state = disks.state("d");
-    let ready = state.wait_for(|state| matches!(state, DiskState::Ready(_)));
-    tokio::time::timeout(Duration::from_secs(30), ready).await.unwrap().unwrap();
-    let error = again.start(request(true)).await.unwrap_err();
-    assert!(matches!(error, AgentError::Damaged(_)), "{error}");
-    let replica = hub.replica("v-r-1").unwrap();
-    assert_eq!(replica.state(), pb::State::Error);
-    assert!(!replica.fresh, "damaged is not fresh");
-    assert!(matches!(again.promote("v-r-1", promotion(2, "e2")).await, Err(AgentError::Damaged(_))));
-    again.delete("v-r-1", "d").await.unwrap();
-    assert_eq!(node.lvols(), Vec::<String>::new());
-    assert!(again.start(request(true)).await.unwrap().fresh);
-}
-
-#[tokio::test]
 async fn bad_requests_name_field_value_and_rule() {
     let node = node(false).await;
     for size in [0, 1, 4096, (1 << 20) + 4096, u64::MAX] {
@@ -342,7 +327,7 @@ async fn a_failing_export_is_retried_until_it_works() {
 #[tokio::test]
 async fn an_lvol_without_a_record_is_neither_used_nor_deleted() {
     let node = node(false).await;
-    let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 1 };
+    let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 1, ..FakeLvol::default() };
     node.with_store(|store| store.lvols.insert("v-r-1".to_owned(), lvol));
     let error = node.replicas.start(request(true)).await.unwrap_err();
     assert!(matches!(&error, AgentError::Damaged(text) if text.contains("without a record")), "{error}");
@@ -369,7 +354,8 @@ async fn a_lost_or_exchanged_lvol_is_damage_and_not_made_anew() {
         node.with_store(|store| match lost {
             true => drop(store.lvols.remove("v-r-1")),
             false => {
-                let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 0 };
+                let lvol =
+                    FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 0, ..FakeLvol::default() };
                 store.lvols.insert("v-r-1".to_owned(), lvol);
             }
         });
@@ -387,12 +373,11 @@ async fn a_crash_between_record_and_lvol_is_finished() {
     assert_eq!(replica.state(), pb::State::Starting);
     // As if the lvol had been made and the agent had died before it noted that.
     let uuid = Uuid::new_v4();
-    let lvol = FakeLvol { uuid: uuid.to_string(), size: 1 << 20, clusters: 0 };
+    let lvol = FakeLvol { uuid: uuid.to_string(), size: 1 << 20, clusters: 0, ..FakeLvol::default() };
     node.with_store(|store| store.lvols.insert("v-r-1".to_owned(), lvol));
     node.plane.state.lock().unwrap().failing.clear();
     node.plane.wait_until("exported", |s| s.subsystems.get(NQN).is_some_and(|sub| !sub.listeners.is_empty())).await;
-    let (_, record) = state::ReplicaFile::open(&node.dir.path().join("replicas"), "v-r-1").unwrap();
-    assert_eq!(record.unwrap().lvol, Some(uuid));
+    assert_eq!(record_of(&node).lvol, Some(uuid));
 }
 
 #[tokio::test]
@@ -429,7 +414,7 @@ async fn what_was_deleted_while_its_disk_was_away_goes_when_it_is_back() {
 #[tokio::test]
 async fn a_start_that_made_nothing_leaves_no_owner_although_its_caller_is_gone() {
     let node = node(false).await;
-    let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 1 };
+    let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 1, ..FakeLvol::default() };
     node.with_store(|store| store.lvols.insert("v-r-1".to_owned(), lvol));
     let started = futures::FutureExt::now_or_never(node.replicas.start(request(true)));
     assert!(started.is_none(), "the call was not given up");
@@ -491,27 +476,6 @@ async fn an_export_that_cannot_be_reached_is_not_said_to_be_gone() {
     node.replicas.stop("v-r-1").await.unwrap();
 }
 
-#[tokio::test]
-async fn a_record_that_was_repaired_by_hand_is_used_again_on_its_disk() {
-    let node = node(false).await;
-    node.replicas.start(request(true)).await.unwrap();
-    let slots = ["a", "b"].map(|slot| node.dir.path().join("replicas").join(format!("v-r-1.{slot}")));
-    let good = slots.clone().map(|slot| std::fs::read(slot).unwrap());
-    slots.iter().for_each(|slot| std::fs::write(slot, b"rubbish").unwrap());
-    let hub = Hub::default();
-    node.shutdown.cancel();
-    let shutdown = CancellationToken::new();
-    let (disks, again) = open(node.dir.path(), node.status.subscribe(), &hub, &shutdown).await;
-    let mut state = disks.state("d");
-    let ready = state.wait_for(|state| matches!(state, DiskState::Ready(_)));
-    tokio::time::timeout(Duration::from_secs(30), ready).await.unwrap().unwrap();
-    assert!(matches!(again.start(request(false)).await, Err(AgentError::Damaged(_))));
-    slots.iter().zip(good).for_each(|(slot, good)| std::fs::write(slot, good).unwrap());
-    let replica = again.start(request(false)).await.unwrap();
-    assert_eq!((replica.state(), replica.disk.as_str()), (pb::State::Running, "d"), "{replica:?}");
-    assert!(matches!(disks.remove("d").await, Err(AgentError::Forbidden(_))), "it counts as one of the disk's");
-}
-
 /// A stock data plane looks only where it is told to.
 #[tokio::test]
 async fn the_device_of_a_disk_is_examined_by_name() {
@@ -550,7 +514,7 @@ fn both() -> Vec<(u64, String)> {
 }
 
 fn record_of(node: &Node) -> state::ReplicaRecord {
-    state::ReplicaFile::open(&node.dir.path().join("replicas"), "v-r-1").unwrap().1.unwrap()
+    state::cached_replica(&node.dir.path().join("replicas"), "v-r-1").unwrap()
 }
 
 #[tokio::test]
@@ -575,7 +539,7 @@ async fn a_meta_lvol_that_its_record_does_not_name_is_made_again() {
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_create".to_owned(), failure);
     node.replicas.start(request(true)).await.unwrap();
     // As if both lvols had been made and the agent had died before it noted that.
-    let lvol = || FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 0 };
+    let lvol = || FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 0, ..FakeLvol::default() };
     let left = lvol();
     node.with_store(|store| {
         store.lvols.insert("v-r-1".to_owned(), lvol());
@@ -610,8 +574,7 @@ async fn a_replica_from_before_there_were_meta_areas_goes_on_without() {
     node.shutdown.cancel();
     node.replicas.stop("v-r-1").await.ok();
     let folder = node.dir.path().join("replicas");
-    let (mut file, record) = state::ReplicaFile::open(&folder, "v-r-1").unwrap();
-    file.save(&state::ReplicaRecord { meta: None, running: true, ..record.unwrap() }).unwrap();
+    state::cache_replica(&folder, &state::ReplicaRecord { meta: None, running: true, ..record_of(&node) }).unwrap();
     node.with_store(|store| store.lvols.remove("v-r-1-meta").unwrap());
     node.plane.state.lock().unwrap().subsystems.clear();
     let shutdown = CancellationToken::new();

@@ -120,6 +120,11 @@ pub struct Kin {
     pub base_snapshot: Option<String>,
     /// What grows out of it.
     pub clones: Vec<String>,
+    /// Whether its parent is a device outside the lvstore.
+    pub esnap_clone: bool,
+    /// Its own size in bytes.
+    #[serde(skip)]
+    pub size: u64,
 }
 
 impl Client {
@@ -174,6 +179,8 @@ impl Client {
         #[derive(Default, Deserialize)]
         #[serde(default)]
         struct Described {
+            block_size: u64,
+            num_blocks: u64,
             driver_specific: Specific,
         }
         #[derive(Default, Deserialize)]
@@ -182,7 +189,33 @@ impl Client {
             lvol: Kin,
         }
         let found: Vec<Described> = self.call_as("bdev_get_bdevs", json!({"name": lvol}), CALL_DEADLINE).await?;
-        Ok(found.into_iter().next().unwrap_or_default().driver_specific.lvol)
+        let Described { block_size, num_blocks, driver_specific } = found.into_iter().next().unwrap_or_default();
+        Ok(Kin { size: block_size.saturating_mul(num_blocks), ..driver_specific.lvol })
+    }
+
+    /// The label of an lvol; empty if it has none. Only `addax-engine` has this method.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_get_label(&self, lvol: &Uuid) -> Result<String, RpcError> {
+        self.call_as("addax_lvol_get_label", json!({"lvol_name": lvol}), CALL_DEADLINE).await
+    }
+
+    /// Replaces the label of an lvol durably. Only `addax-engine` has this method.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn addax_lvol_set_label(&self, lvol: &Uuid, label: &str) -> Result<(), RpcError> {
+        self.call("addax_lvol_set_label", json!({"lvol_name": lvol, "label": label}), CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Renames an lvol. Only `addax-engine` can rename a `snapshot`.
+    ///
+    /// # Errors
+    /// See [`RpcError`].
+    pub async fn rename_lvol(&self, lvol: &str, name: &str, snapshot: bool) -> Result<(), RpcError> {
+        let method = if snapshot { "addax_lvol_rename_snapshot" } else { "bdev_lvol_rename" };
+        self.call(method, json!({"old_name": lvol, "new_name": name}), CALL_DEADLINE).await.map(drop)
     }
 
     /// Opens a file or block device as the base of a disk. Holes of the file are made when clusters are freed.

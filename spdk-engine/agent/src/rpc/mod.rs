@@ -43,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::looks::Looks;
 
-/// Calls in flight on one connection. The socket's own buffer takes 256 KiB of requests; ours are below 4 KiB.
+/// Calls in flight on one connection. The socket's own buffer takes 256 KiB of requests; ours are below 4 KiB, except large labels.
 pub const CALLS_MAX: usize = 32;
 /// Deadline of calls that only read or make objects.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(10);

@@ -125,7 +125,8 @@ impl pb::disks_server::Disks for Services {
     }
 
     async fn remove_disk(&self, request: Request<pb::RemoveDiskRequest>) -> Answer<pb::RemoveDiskResponse> {
-        let removed = self.disks.remove(&request.into_inner().name).await;
+        let pb::RemoveDiskRequest { name, release } = request.into_inner();
+        let removed = if release { self.disks.release(&name).await } else { self.disks.remove(&name).await };
         answer(removed.map(|()| pb::RemoveDiskResponse {}))
     }
 }
@@ -134,6 +135,11 @@ impl pb::disks_server::Disks for Services {
 impl pb::replicas_server::Replicas for Services {
     async fn start_replica(&self, request: Request<pb::StartReplicaRequest>) -> Answer<pb::Replica> {
         answer(self.replicas.start(request.into_inner()).await)
+    }
+
+    async fn set_replica_description(&self, request: Request<pb::SetReplicaDescriptionRequest>) -> Answer<pb::Replica> {
+        let pb::SetReplicaDescriptionRequest { name, description } = request.into_inner();
+        answer(self.replicas.set_description(&name, description).await)
     }
 
     async fn stop_replica(&self, request: Request<pb::StopReplicaRequest>) -> Answer<pb::StopReplicaResponse> {

@@ -138,11 +138,11 @@ mod tests {
             forming: (n == 2).then(|| Forming { lvstore: "addax-1".to_owned(), device: "serial".to_owned() }),
         };
         let records = [record(0), record(1), record(2)];
-        let mut store = DiskStore::open(dir.path()).unwrap();
+        let mut store = DiskStore::open(dir.path());
         records.iter().for_each(|record| store.put(record).unwrap());
-        assert_eq!(DiskStore::open(dir.path()).unwrap().all().collect::<Vec<_>>(), records.iter().collect::<Vec<_>>());
+        assert_eq!(DiskStore::open(dir.path()).all().collect::<Vec<_>>(), records.iter().collect::<Vec<_>>());
         store.remove("d1").unwrap();
         store.remove("d1").unwrap();
-        assert_eq!(DiskStore::open(dir.path()).unwrap().all().count(), 2);
+        assert_eq!(DiskStore::open(dir.path()).all().count(), 2);
     }
 }

@@ -166,11 +166,11 @@ mod tests {
         (0..20).for_each(|n| wish.remember(&n.to_string()));
         assert_eq!(wish.instances.len(), INSTANCES_MAX);
         assert_eq!(wish.instances.last().unwrap(), "19");
-        let mut store = EngineStore::open(dir.path()).unwrap();
+        let mut store = EngineStore::open(dir.path());
         store.put(&wish).unwrap();
-        assert_eq!(EngineStore::open(dir.path()).unwrap().all().collect::<Vec<_>>(), [&wish]);
+        assert_eq!(EngineStore::open(dir.path()).all().collect::<Vec<_>>(), [&wish]);
         store.remove("v").unwrap();
         store.remove("v").unwrap();
-        assert_eq!(EngineStore::open(dir.path()).unwrap().all().count(), 0);
+        assert_eq!(EngineStore::open(dir.path()).all().count(), 0);
     }
 }

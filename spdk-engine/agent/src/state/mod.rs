@@ -1,14 +1,13 @@
-//! What the agent knows durably: disks, the state of replicas, the engines to hold.
+//! The agent's state directory: its disks, its engines, and a cache of its replicas' records.
 //!
-//! *What it is.* Files in the agent's runtime folder, each a record in two slots (see [`slots`]): `disks` and `engines`,
-//! and for every replica `replicas/<name>` with its [`ReplicaRecord`]: volume, size, where its lvol is, lineage and the
-//! promoted epoch and instance (consistency rules 13 and 14). The lvol itself stays a pure image.
+//! Each file is a record in two slots (see [`slots`]): `disks`, `engines`, and `replicas/<name>` with the [`ReplicaRecord`] of
+//! a replica. That record is stored on the replica's disk as its label. The cached copy lets the agent report and delete a replica
+//! while its disk is unavailable, and stands in for the label where the data plane cannot write one.
 //!
-//! *Invariants.* The record is durable before the lvol is made and is removed after it. It names the lvstore by UUID, so
-//! it is never taken for the record of what another disk holds. The promoted epoch never falls. What the engine writes
-//! beside the data (superblock, write-intent bits) is in a second lvol, see [`MetaArea`]; the agent does not read it.
+//! *Invariants.* Nothing here is needed to use intact data (rule 25). Managers declare disks and engines again, and replicas
+//! are found on their disks.
 //!
-//! *When things fail.* [`StateError`] names the file. Nothing is repaired here.
+//! *When things fail.* A file that cannot be read or parsed counts as absent.
 
 mod disks;
 mod engines;
@@ -23,7 +22,7 @@ pub use terms::Terms;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use mirror_core::meta::{Geometry, META_BLOCK_BYTES, MetaError, SumsArea, sum_blocks};
 use serde::{Deserialize, Serialize};
@@ -188,8 +187,18 @@ pub struct ReplicaSource {
     pub snapshot: Uuid,
 }
 
-/// The durable state of a replica.
+/// An lvol of another system that becomes the data of a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ForeignLvol {
+    /// Its original name.
+    pub name: String,
+    /// Its UUID.
+    pub uuid: Uuid,
+}
+
+/// The durable state of a replica. Its JSON form is the replica label, an on-disk format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaRecord {
     /// Its name.
@@ -249,6 +258,21 @@ pub struct ReplicaRecord {
     /// Snapshots that it missed and got later.
     #[serde(default)]
     pub copied: BTreeSet<Uuid>,
+    /// The description of its volume as JSON; see [`addax_api::description`].
+    #[serde(default)]
+    pub description: String,
+    /// The lvol that it was adopted from.
+    #[serde(default)]
+    pub foreign: Option<ForeignLvol>,
+    /// The record was derived from lvol names, and no engine has named the head since.
+    #[serde(default)]
+    pub head_unconfirmed: bool,
+    /// Rises with every change other than to `running` and `deleted`.
+    #[serde(default)]
+    pub sequence: u64,
+    /// Whether this version of the record was written to the disk as the label.
+    #[serde(default)]
+    pub labeled: bool,
 }
 
 impl ReplicaRecord {
@@ -262,97 +286,62 @@ impl ReplicaRecord {
         self.lvol.and(self.source.as_ref()).map(|source| source.snapshot)
     }
 
+    /// Its meta lvol, once that exists.
+    pub fn meta_lvol(&self) -> Option<Uuid> {
+        self.meta.as_ref()?.lvol
+    }
+
     /// Name of the lvol of its data.
     pub fn data_name(&self) -> &str {
         self.lvol_name.as_deref().unwrap_or(&self.replica)
     }
-}
 
-/// Why a replica's files cannot be used.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StateError {
-    /// The slots.
-    #[error(transparent)]
-    Slots(#[from] SlotsError),
-    /// The file system.
-    #[error("{path}: {source}")]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// The record is whole, but not a replica's.
-    #[error("{path}: the record cannot be understood: {reason}")]
-    Record {
-        /// The slots' path without suffix.
-        path: PathBuf,
-        /// Why.
-        reason: String,
-    },
-}
-
-/// The file of one replica.
-#[derive(Debug)]
-pub struct ReplicaFile {
-    folder: PathBuf,
-    name: String,
-    slots: Slots,
-}
-
-impl ReplicaFile {
-    /// Opens the file of a replica; `None` as record when there is none.
-    ///
-    /// # Errors
-    /// See [`StateError`].
-    pub fn open(folder: &Path, name: &str) -> Result<(Self, Option<ReplicaRecord>), StateError> {
-        let (slots, payload) = Slots::open(folder, name)?;
-        let file = Self { folder: folder.to_owned(), name: name.to_owned(), slots };
-        let Some(payload) = payload else { return Ok((file, None)) };
-        let bad = |reason: String| StateError::Record { path: folder.join(name), reason };
-        let record: ReplicaRecord = serde_json::from_slice(&payload).map_err(|error| bad(error.to_string()))?;
-        if record.replica != name {
-            return Err(bad(format!("it is of replica '{}'", record.replica)));
-        }
-        Ok((file, Some(record)))
-    }
-
-    /// Makes a record durable.
-    ///
-    /// # Errors
-    /// See [`StateError`].
-    pub fn save(&mut self, record: &ReplicaRecord) -> Result<(), StateError> {
-        let payload = serde_json::to_vec(record)
-            .map_err(|error| StateError::Record { path: self.folder.join(&self.name), reason: error.to_string() })?;
-        Ok(self.slots.write(&payload)?)
+    /// The JSON form.
+    pub fn to_json(&self) -> String {
+        // Structs of strings and numbers always serialize.
+        serde_json::to_string(self).unwrap_or_default()
     }
 }
 
-/// Removes the record of a replica, whatever is in its files.
+/// Parses a label or a cached record. Returns `None` if it is not a record of the replica `name`.
+pub fn parse_record(name: &str, bytes: &[u8]) -> Option<ReplicaRecord> {
+    let parsed = serde_json::from_slice::<ReplicaRecord>(bytes);
+    let parsed =
+        parsed.inspect_err(|error| tracing::warn!(replica = name, %error, "ignoring a malformed replica record"));
+    parsed.ok().filter(|record| record.replica == name)
+}
+
+/// The cached record of a replica, if there is a readable one.
+pub fn cached_replica(folder: &Path, name: &str) -> Option<ReplicaRecord> {
+    parse_record(name, &Slots::open(folder, name).1?)
+}
+
+/// Writes a record to the cache durably.
 ///
 /// # Errors
-/// See [`StateError`].
-pub fn remove_replica(folder: &Path, name: &str) -> Result<(), StateError> {
+/// See [`SlotsError`].
+pub fn cache_replica(folder: &Path, record: &ReplicaRecord) -> Result<(), SlotsError> {
+    // The directory may have been deleted under the running agent. If it cannot be created, the write reports why.
+    let _ = fs::create_dir_all(folder);
+    Slots::open(folder, &record.replica).0.write(record.to_json().as_bytes())
+}
+
+/// Removes the cached record of a replica, whatever is in its files.
+///
+/// # Errors
+/// See [`SlotsError`].
+pub fn remove_replica(folder: &Path, name: &str) -> Result<(), SlotsError> {
     remove_file(&folder.join(format!("{name}.a")))?;
     remove_file(&folder.join(format!("{name}.b")))?;
-    Ok(sync_folder(folder)?)
+    if folder.exists() { sync_folder(folder) } else { Ok(()) }
 }
 
-/// The names of all replicas that have a record in a folder.
-///
-/// # Errors
-/// [`StateError::Io`].
-pub fn replica_names(folder: &Path) -> Result<Vec<String>, StateError> {
-    let io = |source| StateError::Io { path: folder.to_owned(), source };
-    let mut names = BTreeSet::new();
-    for entry in fs::read_dir(folder).map_err(io)? {
-        let file_name = entry.map_err(io)?.file_name();
-        if let Some((name, "a" | "b")) = file_name.to_str().and_then(|text| text.rsplit_once('.')) {
-            names.insert(name.to_owned());
-        }
-    }
-    Ok(names.into_iter().collect())
+/// All readable records in the cache.
+pub fn cached_replicas(folder: &Path) -> Vec<ReplicaRecord> {
+    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+    let name = |file: fs::DirEntry| Some(file.file_name().to_str()?.rsplit_once('.')?.0.to_owned());
+    let names: BTreeSet<String> = files.filter_map(name).collect();
+    names.iter().filter_map(|name| cached_replica(folder, name)).collect()
 }
 
 #[cfg(test)]
@@ -367,39 +356,23 @@ pub(crate) mod tests {
             size: 1 << 20,
             disk: "d".to_owned(),
             lvstore: Uuid::new_v4(),
-            lvol: None,
-            source: None,
-            meta: None,
             uuid: Uuid::new_v4(),
-            lineage: String::new(),
-            promoted_epoch: 0,
-            promoted_instance: String::new(),
-            created: 0,
-            running: false,
-            deleted: false,
-            head: String::new(),
-            head_of: String::new(),
-            lvol_name: None,
-            heads: Vec::new(),
-            part: None,
-            copied: BTreeSet::new(),
+            ..ReplicaRecord::default()
         }
     }
 
     #[test]
     fn a_record_is_made_found_and_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut file, none) = ReplicaFile::open(dir.path(), "r1").unwrap();
-        assert_eq!(none, None);
+        assert_eq!(cached_replica(dir.path(), "r1"), None);
         let mut record = record("r1");
-        file.save(&record).unwrap();
+        cache_replica(dir.path(), &record).unwrap();
         record.promoted_epoch = 3;
-        file.save(&record).unwrap();
-        assert_eq!(ReplicaFile::open(dir.path(), "r1").unwrap().1, Some(record));
-        assert_eq!(replica_names(dir.path()).unwrap(), ["r1"]);
+        cache_replica(dir.path(), &record).unwrap();
+        assert_eq!(cached_replicas(dir.path()), [record]);
         remove_replica(dir.path(), "r1").unwrap();
         remove_replica(dir.path(), "r1").unwrap();
-        assert!(replica_names(dir.path()).unwrap().is_empty());
+        assert!(cached_replicas(dir.path()).is_empty());
     }
 
     #[test]
@@ -440,10 +413,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_record_of_another_replica_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let (mut file, _) = ReplicaFile::open(dir.path(), "r1").unwrap();
-        file.save(&record("r2")).unwrap();
-        assert!(matches!(ReplicaFile::open(dir.path(), "r1"), Err(StateError::Record { .. })));
+    fn a_record_of_another_replica_is_ignored() {
+        assert_eq!(parse_record("r1", record("r2").to_json().as_bytes()), None);
     }
 }

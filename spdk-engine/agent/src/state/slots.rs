@@ -8,8 +8,8 @@
 //! renamed into place, so that an interrupted first write leaves no record rather than a damaged one. Later records overwrite
 //! their file in place, which needs no free space; a file that has to grow can use the [`reserve`].
 //!
-//! *When things fail.* One bad file: the other counts, and the next write replaces the bad one. Both bad, or one bad
-//! and the other absent: [`SlotsError::Corrupt`]; what cannot be read is never taken for "nothing there".
+//! *When things fail.* One bad file: the other counts, and the next write replaces the bad one. Without a good file there is no
+//! record: the agent can restore everything that it stores here (rule 25).
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,7 +23,7 @@ use super::reserve;
 const MAGIC: &str = "addax-slot-1";
 const SUFFIXES: [&str; 2] = ["a", "b"];
 
-/// Why a record cannot be read or written.
+/// Why a record cannot be written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SlotsError {
@@ -35,27 +35,10 @@ pub enum SlotsError {
         /// Why.
         source: io::Error,
     },
-    /// There are files, but none holds a whole record.
-    #[error(
-        "{path}.a and {path}.b: no whole record in either ({detail}); the state is lost, and with it the right to use the data"
-    )]
-    Corrupt {
-        /// The files' path without suffix.
-        path: PathBuf,
-        /// What is wrong with each.
-        detail: String,
-    },
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> SlotsError + '_ {
     move |source| SlotsError::Io { path: path.to_owned(), source }
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum Slot {
-    Absent,
-    Bad(&'static str),
-    Whole { sequence: u64, payload: Vec<u8> },
 }
 
 /// A record in two files.
@@ -68,55 +51,28 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// Opens the record `name` in `folder`; `None` as payload when neither file is there.
-    ///
-    /// # Errors
-    /// See [`SlotsError`].
-    pub fn open(folder: &Path, name: &str) -> Result<(Self, Option<Vec<u8>>), SlotsError> {
+    /// Opens the record `name` in `folder`; `None` as payload when neither file holds a record.
+    pub fn open(folder: &Path, name: &str) -> (Self, Option<Vec<u8>>) {
         let mut slots = Self { folder: folder.to_owned(), name: name.to_owned(), sequence: 0, next: 0 };
-        let read = [slots.read(0)?, slots.read(1)?];
-        let whole = |slot: &Slot| match slot {
-            Slot::Whole { sequence, .. } => Some(*sequence),
-            _ => None,
-        };
-        let latest = match (whole(&read[0]), whole(&read[1])) {
-            (Some(a), Some(b)) => usize::from(b > a),
-            (Some(_), None) => 0,
-            (None, Some(_)) => 1,
-            (None, None) if read == [Slot::Absent, Slot::Absent] => return Ok((slots, None)),
-            (None, None) => return Err(slots.corrupt(&read)),
-        };
-        let [a, b] = read;
-        let Slot::Whole { sequence, payload } = (if latest == 0 { a } else { b }) else {
-            return Ok((slots, None));
-        };
-        slots.sequence = sequence;
-        slots.next = 1 - latest;
-        Ok((slots, Some(payload)))
-    }
-
-    fn corrupt(&self, read: &[Slot; 2]) -> SlotsError {
-        let words = |slot: &Slot| match slot {
-            Slot::Bad(reason) => *reason,
-            _ => "absent",
-        };
-        SlotsError::Corrupt {
-            path: self.folder.join(&self.name),
-            detail: format!("a: {}, b: {}", words(&read[0]), words(&read[1])),
-        }
+        let whole = (0..SUFFIXES.len()).filter_map(|slot| Some((slots.read(slot)?, slot)));
+        let Some(((sequence, payload), slot)) = whole.max() else { return (slots, None) };
+        (slots.sequence, slots.next) = (sequence, 1 - slot);
+        (slots, Some(payload))
     }
 
     fn path(&self, slot: usize) -> PathBuf {
         self.folder.join(format!("{}.{}", self.name, SUFFIXES[slot]))
     }
 
-    fn read(&self, slot: usize) -> Result<Slot, SlotsError> {
+    /// The sequence number and the payload in a slot.
+    fn read(&self, slot: usize) -> Option<(u64, Vec<u8>)> {
         let path = self.path(slot);
-        match fs::read(&path) {
-            Ok(bytes) => Ok(parse(&bytes)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Slot::Absent),
-            Err(error) => Err(io_error(&path)(error)),
-        }
+        let read = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            Err(error) => Err(error.to_string()),
+            Ok(bytes) => parse(&bytes).map_err(str::to_owned),
+        };
+        read.inspect_err(|error| tracing::warn!(path = %path.display(), error, "ignoring a damaged state file")).ok()
     }
 
     /// Makes `payload` the record. It is durable when this returns.
@@ -199,31 +155,31 @@ fn encode(sequence: u64, payload: &[u8]) -> Vec<u8> {
     [header.as_bytes(), payload].concat()
 }
 
-fn parse(bytes: &[u8]) -> Slot {
+fn parse(bytes: &[u8]) -> Result<(u64, Vec<u8>), &'static str> {
     let Some(end) = bytes.iter().position(|byte| *byte == b'\n') else {
-        return Slot::Bad("no header");
+        return Err("no header");
     };
     let payload = &bytes[end + 1..];
     let Ok(header) = std::str::from_utf8(&bytes[..end]) else {
-        return Slot::Bad("bad header");
+        return Err("bad header");
     };
     let fields: Vec<&str> = header.split(' ').collect();
     let [magic, sequence, length, sum] = fields[..] else {
-        return Slot::Bad("bad header");
+        return Err("bad header");
     };
     let (Ok(sequence), Ok(length)) = (sequence.parse::<u64>(), length.parse::<usize>()) else {
-        return Slot::Bad("bad header");
+        return Err("bad header");
     };
     if magic != MAGIC {
-        return Slot::Bad("unknown format");
+        return Err("unknown format");
     }
     if length != payload.len() {
-        return Slot::Bad("bad length");
+        return Err("bad length");
     }
     if sum != checksum(sequence, payload) {
-        return Slot::Bad("bad checksum");
+        return Err("bad checksum");
     }
-    Slot::Whole { sequence, payload: payload.to_vec() }
+    Ok((sequence, payload.to_vec()))
 }
 
 #[cfg(test)]
@@ -231,90 +187,79 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn latest(folder: &Path) -> Result<Option<Vec<u8>>, SlotsError> {
-        Slots::open(folder, "r").map(|(_, payload)| payload)
+    fn latest(folder: &Path) -> Option<Vec<u8>> {
+        Slots::open(folder, "r").1
     }
 
     #[test]
     fn the_last_write_counts_also_after_reopening() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(latest(dir.path()).unwrap(), None);
+        assert_eq!(latest(dir.path()), None);
         for n in 0..5_u8 {
-            let (mut slots, _) = Slots::open(dir.path(), "r").unwrap();
+            let (mut slots, _) = Slots::open(dir.path(), "r");
             slots.write(&[n]).unwrap();
             slots.write(&[n, n]).unwrap();
-            assert_eq!(latest(dir.path()).unwrap(), Some(vec![n, n]));
+            assert_eq!(latest(dir.path()), Some(vec![n, n]));
         }
     }
 
     #[test]
     fn a_write_cut_or_spoilt_at_any_byte_leaves_the_record_before() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut slots, _) = Slots::open(dir.path(), "r").unwrap();
+        let (mut slots, _) = Slots::open(dir.path(), "r");
         slots.write(b"before").unwrap();
         slots.write(b"after!").unwrap();
         let path = dir.path().join("r.b");
         let whole = fs::read(&path).unwrap();
         for cut in 0..whole.len() {
             fs::write(&path, &whole[..cut]).unwrap();
-            assert_eq!(latest(dir.path()).unwrap(), Some(b"before".to_vec()), "cut at {cut}");
+            assert_eq!(latest(dir.path()), Some(b"before".to_vec()), "cut at {cut}");
         }
         for at in 0..whole.len() {
             for flip in [0x01, 0x80, 0xff] {
                 let mut spoilt = whole.clone();
                 spoilt[at] ^= flip;
                 fs::write(&path, &spoilt).unwrap();
-                assert_eq!(latest(dir.path()).unwrap(), Some(b"before".to_vec()), "byte {at} ^ {flip:#x}");
+                assert_eq!(latest(dir.path()), Some(b"before".to_vec()), "byte {at} ^ {flip:#x}");
             }
         }
         fs::write(&path, [&whole[..], b"x"].concat()).unwrap();
-        assert_eq!(latest(dir.path()).unwrap(), Some(b"before".to_vec()));
+        assert_eq!(latest(dir.path()), Some(b"before".to_vec()));
     }
 
     #[test]
     fn a_bad_file_is_replaced_by_the_next_write() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut slots, _) = Slots::open(dir.path(), "r").unwrap();
+        let (mut slots, _) = Slots::open(dir.path(), "r");
         slots.write(b"1").unwrap();
         slots.write(b"2").unwrap();
         fs::write(dir.path().join("r.b"), b"").unwrap();
-        let (mut slots, payload) = Slots::open(dir.path(), "r").unwrap();
+        let (mut slots, payload) = Slots::open(dir.path(), "r");
         assert_eq!(payload, Some(b"1".to_vec()));
         slots.write(b"3").unwrap();
         fs::write(dir.path().join("r.a"), b"").unwrap();
-        assert_eq!(latest(dir.path()).unwrap(), Some(b"3".to_vec()));
+        assert_eq!(latest(dir.path()), Some(b"3".to_vec()));
     }
 
     #[test]
-    fn nothing_readable_is_an_error_and_not_absence() {
+    fn damaged_files_count_as_absent_and_are_replaced() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("r.a"), b"").unwrap();
-        let error = latest(dir.path()).unwrap_err();
-        assert!(matches!(error, SlotsError::Corrupt { .. }));
-        assert!(error.to_string().contains("a: no header, b: absent"), "{error}");
-        fs::write(dir.path().join("r.b"), b"addax-slot-1 1 1 0\nx").unwrap();
-        assert!(latest(dir.path()).unwrap_err().to_string().contains("b: bad checksum"));
-    }
-
-    #[test]
-    fn an_interrupted_first_write_leaves_no_record() {
-        let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("r.a.new"), b"addax-slot-1 1 and more bytes than the next record has".repeat(9))
-            .unwrap();
-        let (mut slots, payload) = Slots::open(dir.path(), "r").unwrap();
+        fs::write(dir.path().join("r.b"), b"addax-slot-1 9 1 0\nx").unwrap();
+        let (mut slots, payload) = Slots::open(dir.path(), "r");
         assert_eq!(payload, None);
         slots.write(b"1").unwrap();
-        assert_eq!(latest(dir.path()).unwrap(), Some(b"1".to_vec()));
+        assert_eq!(latest(dir.path()), Some(b"1".to_vec()));
     }
 
     #[test]
     fn removed_is_absent() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut slots, _) = Slots::open(dir.path(), "r").unwrap();
+        let (mut slots, _) = Slots::open(dir.path(), "r");
         slots.write(b"1").unwrap();
         slots.write(b"2").unwrap();
         slots.remove().unwrap();
-        assert_eq!(latest(dir.path()).unwrap(), None);
+        assert_eq!(latest(dir.path()), None);
         slots.remove().unwrap();
     }
 }

@@ -30,16 +30,14 @@ pub struct Table<T> {
 }
 
 impl<T: Row> Table<T> {
-    /// Opens the table in the agent's state directory.
-    ///
-    /// # Errors
-    /// See [`SlotsError`].
-    pub fn open(directory: &Path) -> Result<Self, SlotsError> {
-        let (slots, payload) = Slots::open(directory, T::FILE)?;
-        let rows = payload.map(|payload| serde_json::from_slice(&payload)).transpose();
-        let rows =
-            rows.map_err(|error| SlotsError::Corrupt { path: directory.join(T::FILE), detail: error.to_string() })?;
-        Ok(Self { slots, rows: rows.unwrap_or_default(), uncertain: false })
+    /// Opens the table in the agent's state directory. A damaged table is empty, and the managers fill it again (rule 25).
+    pub fn open(directory: &Path) -> Self {
+        let (slots, payload) = Slots::open(directory, T::FILE);
+        let parse = |payload: Vec<u8>| {
+            let rows = serde_json::from_slice(&payload);
+            rows.inspect_err(|error| tracing::warn!(table = T::FILE, %error, "ignoring a damaged state file")).ok()
+        };
+        Self { slots, rows: payload.and_then(parse).unwrap_or_default(), uncertain: false }
     }
 
     /// All records, ordered by name.
@@ -103,8 +101,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let (directory, moved) = (root.path().join("state"), root.path().join("moved"));
         fs::create_dir(&directory).unwrap();
-        let mut table = Table::<String>::open(&directory).unwrap();
-        let stored = || Table::<String>::open(&directory).unwrap().all().count();
+        let mut table = Table::<String>::open(&directory);
+        let stored = || Table::<String>::open(&directory).all().count();
         let word = "word".to_owned();
 
         fs::rename(&directory, &moved).unwrap();

@@ -31,13 +31,13 @@ pub(super) struct Choice {
 impl Choice {
     /// What was kept in a folder. When nothing can be read, what is wanted goes on trial.
     pub(super) fn read(folder: &Path) -> Self {
-        let kept = || serde_json::from_slice(&Slots::open(folder, FILE).ok()?.1?).ok();
+        let kept = || serde_json::from_slice(&Slots::open(folder, FILE).1?).ok();
         kept().unwrap_or_default()
     }
 
     pub(super) async fn keep(&self, folder: &Path) {
         let (folder, bytes) = (folder.to_owned(), serde_json::to_vec(self).unwrap_or_default());
-        let kept = tokio::task::spawn_blocking(move || Slots::open(&folder, FILE)?.0.write(&bytes)).await;
+        let kept = tokio::task::spawn_blocking(move || Slots::open(&folder, FILE).0.write(&bytes)).await;
         if !matches!(kept, Ok(Ok(()))) {
             tracing::warn!(?kept, "the verdict on an image is not kept: the next agent tries it anew");
         }

@@ -131,6 +131,11 @@ impl Plane {
         self.has("addax_mirror_create") && self.has("addax_wait_events")
     }
 
+    /// Whether it can store replica labels on a disk.
+    pub fn has_labels(&self) -> bool {
+        self.has("addax_lvol_set_label")
+    }
+
     /// Whether engines can run here at all: by the mirror, or as best effort by a `raid1`.
     pub fn can_serve(&self) -> bool {
         self.has_mirror() || self.has("bdev_raid_create")

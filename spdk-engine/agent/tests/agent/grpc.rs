@@ -99,7 +99,7 @@ fn replica(create: bool) -> pb::StartReplicaRequest {
         disk: "d".to_owned(),
         size_bytes: 1 << 20,
         create,
-        source: None,
+        ..Default::default()
     }
 }
 
@@ -156,7 +156,7 @@ async fn watchers_see_what_is_there_and_then_what_changes() {
     assert!(first.iter().any(|object| matches!(object, Object::Info(info) if info.node == "n1")));
     assert!(first.iter().any(|object| matches!(object, Object::Disk(disk) if disk.name == "d")));
 
-    disks.remove_disk(pb::RemoveDiskRequest { name: "d".to_owned() }).await.unwrap();
+    disks.remove_disk(pb::RemoveDiskRequest { name: "d".to_owned(), release: false }).await.unwrap();
     let gone = async {
         while let Some(event) = stream.message().await.unwrap() {
             if event.object == Some(Object::DiskGone("d".to_owned())) {

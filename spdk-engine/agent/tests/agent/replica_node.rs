@@ -195,7 +195,7 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
         disk: "d".to_owned(),
         size_bytes: 64 << 20,
         create: true,
-        source: None,
+        ..Default::default()
     };
     let replica = node.replicas.start_replica(request).await.unwrap().into_inner();
     assert!(replica.state() == pb::State::Running && replica.fresh, "{replica:?}");
@@ -234,7 +234,7 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
 }
 
 async fn finish(mut node: Node) {
-    let remove = pb::RemoveDiskRequest { name: "d".to_owned() };
+    let remove = pb::RemoveDiskRequest { name: "d".to_owned(), release: false };
     let held = node.disks.remove_disk(remove.clone()).await.unwrap_err();
     assert!(held.code() == Code::FailedPrecondition && held.message().contains("v-r-1"), "{held}");
     let request = pb::DeleteReplicaRequest { name: "v-r-1".to_owned(), disk: "d".to_owned(), record: None };

@@ -29,7 +29,7 @@ use crate::reactor::net::{Listener, Piece, Stream};
 use crate::reactor::{Core, OnReady, WatchId};
 
 /// Longest request in bytes.
-pub const REQUEST_BYTES_MAX: usize = 256 << 10;
+pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Deepest nesting of a request.
 pub const DEPTH_MAX: usize = 64;
 /// Connections at the same time.

@@ -1,8 +1,20 @@
-//! Names, attributes and the read-only mark.
+//! Names, attributes, the label and the read-only mark.
 
 use crate::{blob::Blob, error::Error, store::Inner, types::BlobId};
 use blobstore_format::{descriptor::Flags, lvs};
 use std::rc::Rc;
+
+/// The label is stored in the user attributes `addax.label.0`, `addax.label.1` and so on.
+const LABEL_PREFIX: &str = "addax.label.";
+/// Bytes of the label per attribute. An attribute cannot span pages, and one of this size fits into the root page.
+const LABEL_CHUNK_BYTES: usize = 3072;
+
+impl Blob {
+    pub(crate) fn label(&self) -> Vec<u8> {
+        let state = self.state.borrow();
+        (0_u32..).map_while(|index| state.md.xattr(&format!("{LABEL_PREFIX}{index}"))).flatten().copied().collect()
+    }
+}
 
 impl Inner {
     fn check_writable(&self, blob: &Blob) -> Result<(), Error> {
@@ -12,7 +24,8 @@ impl Inner {
         Ok(())
     }
 
-    pub(crate) async fn rename(&self, blob: &Rc<Blob>, name: &str) -> Result<(), Error> {
+    /// Renames a blob; a snapshot only if `snapshots` is set.
+    pub(crate) async fn rename(&self, blob: &Rc<Blob>, name: &str, snapshots: bool) -> Result<(), Error> {
         let old = blob.name();
         if old == name {
             return Ok(());
@@ -21,7 +34,9 @@ impl Inner {
         if self.state.borrow().names.contains_key(name) {
             return Err(Error::Exists(name.to_owned()));
         }
-        self.check_writable(blob)?;
+        if !snapshots || blob.flags().unknown_md_ro() != 0 {
+            self.check_writable(blob)?;
+        }
         let _operation = self.begin(&[blob])?;
         self.state.borrow_mut().names.insert(name.to_owned(), BlobId::INVALID);
         let result = self.commit_md(blob, |md| md.set_xattr(lvs::NAME, value)).await;
@@ -46,6 +61,19 @@ impl Inner {
         // Writes in flight end first: after this none changes the content.
         let _quiet = self.quiet(blob).await;
         self.commit_md(blob, |md| md.flags.data_ro |= Flags::READ_ONLY).await
+    }
+
+    /// Replaces all attributes of the label in one commit.
+    pub(crate) async fn set_label(&self, blob: &Rc<Blob>, label: &[u8]) -> Result<(), Error> {
+        self.check_writable(blob)?;
+        let _operation = self.begin(&[blob])?;
+        self.commit_md(blob, |md| {
+            md.xattrs.retain(|xattr| !xattr.name.starts_with(LABEL_PREFIX.as_bytes()));
+            for (index, chunk) in label.chunks(LABEL_CHUNK_BYTES).enumerate() {
+                md.set_xattr(&format!("{LABEL_PREFIX}{index}"), chunk);
+            }
+        })
+        .await
     }
 
     /// Sets (`Some`) or removes a user attribute.

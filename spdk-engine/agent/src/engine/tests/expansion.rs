@@ -12,7 +12,7 @@ impl Cluster {
             disk: "d".to_owned(),
             size_bytes: size,
             create: false,
-            source: None,
+            ..Default::default()
         };
         assert_eq!(self.nodes[node].services.replicas.start(request).await.unwrap().size_bytes, size);
     }

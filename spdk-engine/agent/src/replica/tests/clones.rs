@@ -90,7 +90,7 @@ async fn what_a_call_that_did_not_end_has_left_is_made_again() {
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_clone".to_owned(), failure);
     node.replicas.start(clone_of(SNAPSHOT)).await.unwrap();
     // As if the lvol had been made and the agent had died before it noted that.
-    let left = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 0 };
+    let left = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 0, ..FakeLvol::default() };
     node.with_store(|store| store.lvols.insert("c-r-1".to_owned(), left.clone()));
     node.plane.state.lock().unwrap().failing.clear();
     let nqn = "nqn.2026-11.io.addax:replica:c-r-1";

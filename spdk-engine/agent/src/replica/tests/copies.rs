@@ -1,5 +1,5 @@
 use super::*;
-use crate::state::{ReplicaFile, part_lvol_name, snapshot_lvol_name};
+use crate::state::{cached_replica, part_lvol_name, snapshot_lvol_name};
 
 const SNAPSHOT: Uuid = Uuid::from_u128(1);
 const COPY: &str = "nqn.2026-11.io.addax:copy:v-r-2";
@@ -84,7 +84,7 @@ async fn what_a_crash_interrupts_is_ended_or_goes_with_the_snapshot() {
         .await;
     assert!(!node.lvols().contains(&name));
     let folder = node.dir.path().join("replicas");
-    let part = || ReplicaFile::open(&folder, "v-r-2").unwrap().1.unwrap().part;
+    let part = || cached_replica(&folder, "v-r-2").unwrap().part;
     assert!(part().is_some_and(|part| part.whole), "{:?}", part());
 
     // The next agent ends it without being asked.

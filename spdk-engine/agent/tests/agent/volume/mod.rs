@@ -293,7 +293,7 @@ impl Cluster {
                 disk: "d".to_owned(),
                 size_bytes: SIZE,
                 create: true,
-                source: None,
+                ..Default::default()
             };
             let made = node.replicas().start_replica(request).await.unwrap().into_inner();
             assert_eq!(made.state(), pb::State::Running, "{made:?}");

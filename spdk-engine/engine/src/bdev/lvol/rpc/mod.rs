@@ -5,6 +5,7 @@
 
 mod copy;
 mod difference;
+mod label;
 mod parent_calls;
 mod reports;
 mod store_calls;
@@ -31,6 +32,7 @@ pub fn register(m: &mut Methods) {
     reports::register(m);
     copy::register(m);
     difference::register(m);
+    label::register(m);
 }
 
 /// Parameters of `bdev_lvol_rename` and `bdev_lvol_rename_lvstore`.

@@ -27,7 +27,8 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_snapshot", When::Runtime, |app, p| async move { snapshot(&app, p).await });
     m.add("bdev_lvol_clone", When::Runtime, |app, p| async move { clone(&app, p).await });
     m.add("bdev_lvol_clone_bdev", When::Runtime, |app, p| async move { clone_bdev(&app, p).await });
-    m.add("bdev_lvol_rename", When::Runtime, |app, p| async move { rename(&app, p).await });
+    m.add("bdev_lvol_rename", When::Runtime, |app, p| async move { rename(&app, p, false).await });
+    m.add("addax_lvol_rename_snapshot", When::Runtime, |app, p| async move { rename(&app, p, true).await });
     m.add("bdev_lvol_resize", When::Runtime, |app, p| async move { resize(&app, p).await });
     m.add("bdev_lvol_delete", When::Runtime, |app, p| async move { delete(&app, p).await });
     m.add("addax_lvol_preallocate", When::Runtime, |app, p| async move { preallocate(&app, p).await });
@@ -194,7 +195,7 @@ async fn clone_bdev(app: &App, params: Option<Value>) -> RpcResult {
     made.await.map_err(|e| failed(&e)).map(|made| applied(&lvols, &store, made))
 }
 
-async fn rename(app: &App, params: Option<Value>) -> RpcResult {
+async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
     let request: Rename = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.old_name)?;
@@ -206,7 +207,12 @@ async fn rename(app: &App, params: Option<Value>) -> RpcResult {
     }
     let blob = volume.blob();
     let renamed = lvols.on_owner(&store, move |_, owned| async move {
-        owned.lvol(blob)?.rename(&request.new_name).await?;
+        let (lvol, name) = (owned.lvol(blob)?, &request.new_name);
+        if snapshot {
+            lvol.rename_snapshot(name).await?
+        } else {
+            lvol.rename(name).await?
+        }
         Ok(describe(&owned, &[Some(blob)]))
     });
     let volumes = renamed.await.map_err(|e| failed(&e))?;

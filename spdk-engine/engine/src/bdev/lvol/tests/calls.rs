@@ -248,3 +248,31 @@ fn parents_can_be_changed() {
             .await;
     });
 }
+
+#[test]
+fn a_label_of_any_length_replaces_the_previous_one() {
+    engine(|e| async move {
+        e.store(16).await;
+        e.create("v", 1, true).await;
+        let get = json!({ "lvol_name": "lvs/v" });
+        assert_eq!(e.ok("addax_lvol_get_label", get.clone()).await, "");
+        for label in ["ä".repeat(5000), "short".to_owned(), String::new()] {
+            e.ok("addax_lvol_set_label", json!({ "lvol_name": "lvs/v", "label": label })).await;
+            assert_eq!(e.ok("addax_lvol_get_label", get.clone()).await, label);
+        }
+    });
+}
+
+#[test]
+fn only_the_addax_method_renames_a_snapshot() {
+    engine(|e| async move {
+        e.store(16).await;
+        e.create("v", 1, true).await;
+        e.snapshot("v", "s").await;
+        let rename = json!({ "old_name": "lvs/s", "new_name": "t" });
+        assert!(e.rpc("bdev_lvol_rename", rename.clone()).await.is_err());
+        e.ok("addax_lvol_rename_snapshot", rename).await;
+        let found = e.ok("bdev_get_bdevs", json!({ "name": "lvs/v" })).await;
+        assert_eq!(found[0]["driver_specific"]["lvol"]["base_snapshot"], "t");
+    });
+}

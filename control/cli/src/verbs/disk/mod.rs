@@ -1,10 +1,12 @@
-//! `addax disk ls|show|create|import|disable|enable|evict|remove`: verbs on the disks of nodes.
+//! `addax disk ls|show|create|import|set-path|release|disable|enable|evict|remove`: commands for the disks of nodes.
 //!
 //! Each changes `spec.disks` of a Node, as `kubectl` can as well, and waits for what the node says to it.
 //!
 //! *When things fail.* A disk that is refused is told with the node's reason; what was written stays, so that the node
 //! uses it as soon as the reason is gone. `remove` takes it away. A refusal that was there before counts only when it is
 //! still there after [`LOOKED_AGAIN`].
+
+mod moves;
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -62,6 +64,9 @@ pub enum DiskVerb {
         more: More,
     },
     /// Add a disk that has an lvstore already, of Addax, of SPDK, of Longhorn v2 or of Mayastor. What is in it stays.
+    ///
+    /// If the disk was moved from another node or had another name, its replicas come with it. Its old entry is released and
+    /// removed if that node reports the disk as missing; otherwise run `addax disk release` first.
     #[command(after_help = "Example: addax disk import node-1 old --block /dev/disk/by-id/nvme-SSD_S2")]
     Import {
         #[command(flatten)]
@@ -70,6 +75,28 @@ pub enum DiskVerb {
         place: Place,
         #[command(flatten)]
         more: More,
+    },
+    /// Change the path at which a node finds a disk. If another disk of the node has that path, the two swap their paths.
+    #[command(after_help = "Example: addax disk set-path node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1")]
+    SetPath {
+        #[command(flatten)]
+        disk: DiskName,
+        #[command(flatten)]
+        place: Place,
+        /// Seconds to wait until the disk is ready.
+        #[arg(long, default_value_t = 60)]
+        timeout: u64,
+    },
+    /// Close a disk so that it can be imported on another node or under another name. Its replicas stay on it.
+    ///
+    /// If the node is down, the disk is released without it. Make sure that such a node cannot write to the disk.
+    #[command(after_help = "Example: addax disk release node-1 ssd")]
+    Release {
+        #[command(flatten)]
+        disk: DiskName,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 60)]
+        timeout: u64,
     },
     /// Place no new replicas on a disk; those that are there stay.
     #[command(after_help = "Example: addax disk disable node-1 ssd")]
@@ -204,9 +231,20 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
         }
         DiskVerb::Import { disk, place, more } => {
             let spec = DiskSpec { tags: more.tags, ..place.spec()? };
-            let before = add(client, &disk, &spec).await?;
             let bar = progress(quiet, format!("{}/{}: being imported", disk.node, disk.name));
-            wait_ready(client, &disk, before.as_ref(), Duration::from_secs(more.timeout)).await?;
+            moves::import(client, &disk, &spec, Duration::from_secs(more.timeout)).await?;
+            bar.finish_and_clear();
+            print_one(client, &disk, format).await
+        }
+        DiskVerb::SetPath { disk, place, timeout } => {
+            let bar = progress(quiet, format!("{}/{}: being opened at its new path", disk.node, disk.name));
+            moves::set_path(client, &disk, &place.spec()?, Duration::from_secs(timeout)).await?;
+            bar.finish_and_clear();
+            print_one(client, &disk, format).await
+        }
+        DiskVerb::Release { disk, timeout } => {
+            let bar = progress(quiet, format!("{}/{}: being released", disk.node, disk.name));
+            moves::release(client, &disk, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
@@ -337,7 +375,10 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
         println!("replica {replica}: {}", output::bytes(*size));
     }
     for (lvol, seen) in &status.unmanaged {
-        println!("not ours, and not touched: {lvol} ({}): {}", seen.uuid, output::bytes(seen.size));
+        println!("unmanaged lvol {lvol} ({}): {}", seen.uuid, output::bytes(seen.size));
+    }
+    if !status.unmanaged.is_empty() {
+        println!("`addax volume adopt NAME --lvol {}/{}/LVOL` turns an lvol into a volume", disk.node, disk.name);
     }
     Ok(())
 }
@@ -380,7 +421,7 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
     };
     let (node, name) = (&disk.node, &disk.name);
     let is_same = (old.type_, old.place()) == (spec.type_, spec.place());
-    ensure!(is_same, "node {node} has a disk {name:?} already, on {}", old.place());
+    ensure!(is_same, "node {node} has a disk {name:?} already, on {}; `addax disk set-path` changes that", old.place());
     // Nothing is lost by another mind as long as it holds nothing that is known.
     ensure!(
         old.create == spec.create || status.disk_uuid.is_empty(),

@@ -1,0 +1,81 @@
+//! The volume description: the part of a volume's API objects that each replica stores on its disk.
+//!
+//! The manager of a replica's node keeps the description current, and adoption recreates the Volume, Replica and Snapshot objects
+//! from it. Where no manager wrote one, the agent derives the snapshots and the clone source from the lvols.
+//!
+//! *Invariants.* The JSON form is an on-disk format: fields may be added, but never renamed or given another meaning. A
+//! description is a hint. The superblocks decide which replicas are in sync (rule 21).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::recovery::RecordSummary;
+use crate::replica::ReplicaSource;
+use crate::types::is_default;
+use crate::{Time, VolumeSpec};
+
+/// Maximum size of a description as JSON, in bytes. Escaped twice, it still fits into one request to the data plane.
+pub const DESCRIPTION_BYTES_MAX: usize = 224 << 10;
+
+/// The description of a volume, as one of its replicas stores it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct VolumeDescription {
+    /// UUID of the volume's namespace, as hosts see it; empty if no manager has described the volume.
+    pub uuid: String,
+    /// The volume's spec, without attachment, host access and pending requests.
+    pub spec: Option<VolumeSpec>,
+    /// Labels of the Volume object.
+    pub labels: BTreeMap<String, String>,
+    /// The last membership record that named this replica. Its epoch is always 0.
+    pub record: Option<RecordSummary>,
+    /// Lineages that a recovery or a forced open has ended.
+    pub former_lineages: BTreeSet<String>,
+    /// `spec.sources` of the replica.
+    pub sources: Vec<ReplicaSource>,
+    /// The snapshots that the replica holds, by UUID.
+    pub snapshots: BTreeMap<String, SnapshotDescription>,
+}
+
+/// The description of a snapshot. The fields mean the same as in the Snapshot object.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct SnapshotDescription {
+    /// Name of the object; empty if it is not known.
+    pub name: String,
+    /// `spec.description`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub description: String,
+    /// Labels of the object.
+    #[serde(skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// `status.createdAt`; absent if the entry was derived from an lvol.
+    pub created_at: Option<Time>,
+    /// `status.treeVersion`.
+    pub tree_version: u64,
+    /// `status.parent`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub parent: String,
+    /// `status.head`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub head: String,
+    /// `status.headOf`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub head_of: String,
+    /// `status.size`, in bytes.
+    pub size: i64,
+}
+
+impl VolumeDescription {
+    /// Parses the JSON form. Text that is not a description gives the empty description.
+    pub fn parse(text: &str) -> Self {
+        serde_json::from_str(text).unwrap_or_default()
+    }
+
+    /// The JSON form. Equal descriptions give equal text.
+    pub fn to_json(&self) -> String {
+        // Structs and maps with string keys always serialize.
+        serde_json::to_string(self).unwrap_or_default()
+    }
+}

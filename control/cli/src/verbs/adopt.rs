@@ -1,0 +1,326 @@
+//! `addax volume adopt`: creates a Volume with `spec.adoption` for data that is already on disks, and waits for the result.
+//!
+//! The Volume carries a recovery request from the start, so that the replicas named by `--lost` are never used, and the volume's
+//! history records who adopted it.
+//!
+//! *When things fail.* No data is deleted. A volume whose adoption was rejected stays on hold, and the command can be repeated.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use addax_api::instance_manager::InstanceKind;
+use addax_api::node::{BLOCK_SIZE, CONDITION_READY};
+use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
+use addax_api::volume::{Adoption, CONDITION_RECOVERY_HOLD, LvolReference, VolumeState};
+use addax_api::{InstanceManager, Node, Orphan, Replica, Volume, VolumeSpec, condition, name};
+use addax_plan::adoption::FoundVolume;
+use anyhow::{Context, Result, bail, ensure};
+use futures::StreamExt;
+use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::{Client, ResourceExt};
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::recovery::{self, Ask};
+use super::{api, api_error, disk, explained, progress};
+use crate::output::{self, Format};
+
+/// Number of volumes that are adopted concurrently.
+const CONCURRENCY: usize = 4;
+/// Maximum wait for disks that are still being opened and searched.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
+const SEARCH_POLL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, clap::Args)]
+pub struct AdoptArgs {
+    /// Name of the volume.
+    name: Option<String>,
+    /// Adopt all volumes that are found.
+    #[arg(long, conflicts_with = "name")]
+    all: bool,
+    /// UUID of the volume, if the disks hold several volumes of that name.
+    #[arg(long, requires = "name")]
+    uuid: Option<String>,
+    /// Replica that will not come back; writes that only it has are lost. May be repeated.
+    #[arg(long, requires = "name", value_name = "REPLICA")]
+    lost: Vec<String>,
+    /// Confirm --lost in a script, by repeating the volume's name.
+    #[arg(long, requires = "lost", value_name = "NAME")]
+    yes_i_lose_writes: Option<String>,
+    /// Unmanaged lvol that becomes the volume, as listed by `addax disk show`. It is renamed, and so are its snapshots.
+    #[arg(long, requires = "name", conflicts_with_all = ["uuid", "lost"], value_name = "NODE/DISK/LVOL", value_parser = parse_lvol)]
+    lvol: Option<LvolReference>,
+    /// Number of replicas of a volume that is made from an lvol, 1 to 20. Defaults to 1.
+    #[arg(long, requires = "lvol", value_parser = clap::value_parser!(u32).range(1..=20))]
+    replicas: Option<u32>,
+    /// Seconds to wait for each volume.
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
+    timeout: u64,
+}
+
+fn parse_lvol(text: &str) -> Result<LvolReference, String> {
+    match text.splitn(3, '/').map(str::to_owned).collect::<Vec<_>>().try_into() {
+        Ok::<[String; 3], _>([node, disk, name]) if ![&node, &disk, &name].iter().any(|part| part.is_empty()) => {
+            Ok(LvolReference { node, disk, name })
+        }
+        _ => Err(format!("{text:?} is not NODE/DISK/LVOL")),
+    }
+}
+
+/// A volume that was found, as it is printed.
+#[derive(Debug, Serialize)]
+struct Listed {
+    name: String,
+    uuid: String,
+    size: i64,
+    snapshots: usize,
+    replicas: Vec<ListedReplica>,
+}
+
+#[derive(Debug, Serialize)]
+struct ListedReplica {
+    name: String,
+    /// `NODE/DISK`; empty for a replica that is missing.
+    disk: String,
+    role: &'static str,
+}
+
+const HEADER: [&str; 5] = ["volume", "uuid", "size", "snapshots", "replicas"];
+
+impl Listed {
+    fn of(found: &FoundVolume<'_>) -> Self {
+        let present = found.replicas.iter().map(|replica| ListedReplica {
+            name: replica.name.to_owned(),
+            disk: format!("{}/{}", replica.orphan.spec.node_id, replica.orphan.spec.disk_id),
+            role: found.role(replica).as_str(),
+        });
+        let missing = |name: &str| ListedReplica { name: name.to_owned(), disk: String::new(), role: "missing" };
+        Self {
+            name: found.name.to_owned(),
+            uuid: found.uuid.to_owned(),
+            size: found.volume().spec.size,
+            snapshots: found.snapshots().len(),
+            replicas: present.chain(found.missing().into_iter().map(missing)).collect(),
+        }
+    }
+
+    fn row(&self) -> Vec<String> {
+        let line = |ListedReplica { name, disk, role }: &ListedReplica| format!("{name}  {role:10}  {disk}");
+        let uuid = if self.uuid.is_empty() { "unknown" } else { &self.uuid };
+        let replicas = self.replicas.iter().map(line).collect::<Vec<_>>().join("\n");
+        vec![self.name.clone(), uuid.to_owned(), output::bytes(self.size), self.snapshots.to_string(), replicas]
+    }
+}
+
+pub async fn run(client: &Client, args: AdoptArgs, format: Format, quiet: bool) -> Result<()> {
+    let timeout = Duration::from_secs(args.timeout);
+    args.name.as_deref().map(name::validate_volume_name).transpose()?;
+    if let Some((name, lvol)) = args.name.as_deref().zip(args.lvol.clone()) {
+        let bar = progress(quiet, format!("{name}: adopting lvol {}", lvol.name));
+        adopt_lvol(client, name, lvol, args.replicas.unwrap_or(1), timeout).await?;
+        bar.finish_and_clear();
+        return super::volume::print_some(client, &[name], format).await;
+    }
+    let bar = progress(quiet, "searching the disks".to_owned());
+    let orphans = search(client).await?;
+    bar.finish_and_clear();
+    let volumes: Vec<Volume> = list(client).await?;
+    let existing = |name: &str| volumes.iter().find(|volume| volume.name_any() == name);
+    let mut found = FoundVolume::all(&orphans);
+    // A leftover replica of a volume that exists is not a volume to adopt.
+    found.retain(|found| existing(found.name).is_none_or(|v| v.is_adopting() || !["", v.uuid()].contains(&found.uuid)));
+    found.retain(|found| args.name.as_ref().is_none_or(|name| name == found.name));
+    found.retain(|found| args.uuid.as_ref().is_none_or(|uuid| uuid == found.uuid));
+    let listed: Vec<Listed> = found.iter().map(Listed::of).collect();
+    match &args.name {
+        None if !args.all => return output::print(format, &HEADER, &listed, Listed::row),
+        Some(name) if found.is_empty() && existing(name).is_some_and(|volume| !volume.is_adopting()) => {
+            bail!("volume {name} exists already, and no other volume of that name was found")
+        }
+        Some(name) if found.is_empty() => {
+            bail!(
+                "no replica of volume {name} was found; import its disks with `addax disk import`, and see `addax orphan ls`"
+            )
+        }
+        _ if quiet => {}
+        _ => eprintln!("{}\n", output::table(&HEADER, listed.iter().map(Listed::row))),
+    }
+    if let Some(name) = args.name.as_ref().filter(|_| !args.lost.is_empty()) {
+        let warning =
+            format!("Volume {name} is adopted without {}. Writes that only they have are lost.", args.lost.join(", "));
+        recovery::confirm(name, &warning, args.yes_i_lose_writes.clone())?;
+    }
+    let bar = progress(quiet, format!("adopting {} volumes", found.len()));
+    let (found, lost) = (&found, &args.lost);
+    let adoptions = futures::stream::iter(found).map(|one| async move {
+        let adopted = async {
+            check(one, found, existing(one.name), lost)?;
+            adopt(client, one.volume(), existing(one.name).is_some(), lost, timeout).await
+        };
+        (one.name, adopted.await)
+    });
+    let outcomes: Vec<(&str, Result<()>)> = adoptions.buffered(CONCURRENCY).collect().await;
+    bar.finish_and_clear();
+    let adopted: Vec<&str> = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(name, _)| *name).collect();
+    super::volume::print_some(client, &adopted, format).await?;
+    let failure = |(name, outcome): &(&str, Result<()>)| {
+        Some(format!("volume {name} was not adopted: {:#}", outcome.as_ref().err()?))
+    };
+    let failures: Vec<String> = outcomes.iter().filter_map(failure).collect();
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+/// Rejects an adoption that needs a decision of the operator.
+fn check(found: &FoundVolume<'_>, all: &[FoundVolume<'_>], existing: Option<&Volume>, lost: &[String]) -> Result<()> {
+    let (name, uuid) = (found.name, found.uuid);
+    let is_resumed = |volume: &Volume| {
+        let adoption = volume.spec.adoption.as_ref().filter(|_| volume.is_adopting());
+        adoption.is_some_and(|adoption| ["", uuid].contains(&adoption.uuid.as_str()))
+    };
+    ensure!(
+        existing.is_none_or(is_resumed),
+        "another volume has that name; clone it if you need its data, and remove it with `addax volume rm {name}`, which \
+         leaves these replicas alone"
+    );
+    ensure!(
+        all.iter().filter(|other| other.name == name).count() == 1,
+        "the disks hold several volumes of that name; for this one, run `addax volume adopt {name} --uuid {uuid}`"
+    );
+    let missing = found.missing();
+    ensure!(
+        missing.iter().all(|replica| lost.iter().any(|lost| lost == replica)),
+        "replica {} was not found and may hold newer writes; import its disk, or, if it is lost, run \
+         `addax volume adopt {name} --lost {}`",
+        missing.join(", "),
+        missing.join(" --lost ")
+    );
+    Ok(())
+}
+
+/// Creates the volume unless it `exists`, requests the recovery of its membership record, and waits for the outcome.
+async fn adopt(client: &Client, mut volume: Volume, exists: bool, lost: &[String], limit: Duration) -> Result<()> {
+    let (volumes, name) = (api::<Volume>(client), volume.name_any());
+    let ask = Ask {
+        volume: name.clone(),
+        action: RecoveryAction::Recover,
+        replica: String::new(),
+        lost: lost.to_vec(),
+        limit,
+    };
+    let request = recovery::request(&ask);
+    if exists {
+        recovery::put(&volumes, &name, &json!(request)).await?;
+    } else {
+        volume.spec.recovery = Some(request.clone());
+        volumes.create(&PostParams::default(), &volume).await.map_err(api_error)?;
+    }
+    let outcome = recovery::outcome(&volumes, &ask, &request.id).await;
+    let volume = volumes.get(&name).await.map_err(api_error)?;
+    if !volume.is_adopting() {
+        let is_settled =
+            |found: Option<&Volume>| (found?.status.as_ref()?.state != VolumeState::Creating).then_some(());
+        return super::wait_until(&volumes, &name, limit, "ready", is_settled).await;
+    }
+    let conditions = volume.status.map(|status| status.conditions).unwrap_or_default();
+    let account = outcome.with_context(|| explained(&conditions, CONDITION_RECOVERY_HOLD).1)?;
+    ensure!(account.outcome == RecoveryOutcome::Done, "{}", account.message);
+    Ok(())
+}
+
+async fn adopt_lvol(client: &Client, name: &str, lvol: LvolReference, replicas: u32, limit: Duration) -> Result<()> {
+    super::volume::require_absent(client, name).await?;
+    let LvolReference { node, disk, name: lvol_name } = &lvol;
+    let found = api::<Node>(client).get_opt(node).await.map_err(api_error)?;
+    let status = found.and_then(|found| found.status?.disk_status.remove(disk));
+    let status = status.with_context(|| format!("there is no disk {node}/{disk}; add it with `addax disk import`"))?;
+    ensure!(
+        condition::is_true(&status.conditions, CONDITION_READY),
+        "disk {node}/{disk} is not ready; `addax disk show {node} {disk}` shows why"
+    );
+    ensure!(
+        status.block_size == BLOCK_SIZE,
+        "cannot adopt lvol {lvol_name}: the lvols of disk {node}/{disk} have blocks of {} bytes, and volumes need {BLOCK_SIZE}; \
+         copy the data into a new volume with the system that wrote it",
+        status.block_size
+    );
+    // Mayastor names a replica by a UUID.
+    if lvol_name.len() == 36 && lvol_name.matches('-').count() == 4 {
+        eprintln!("note: if Mayastor wrote lvol {lvol_name}, the data of its volume begins at an offset of 5 MiB");
+    }
+    let adoption = Some(Adoption { lvol: Some(lvol), ..Adoption::default() });
+    let spec = VolumeSpec { adoption, number_of_replicas: replicas, ..VolumeSpec::with_size(addax_api::MIB) };
+    let adopted = adopt(client, Volume::new(name, spec), false, &[], limit).await;
+    if adopted.is_err() {
+        cancel(client, name, limit).await?;
+    }
+    adopted
+}
+
+/// Removes a volume unless its adoption has completed, because deleting it then would delete its data.
+async fn cancel(client: &Client, name: &str, limit: Duration) -> Result<()> {
+    let volumes = api::<Volume>(client);
+    while let Some(volume) = volumes.get_opt(name).await.map_err(api_error)?.filter(Volume::is_adopting) {
+        let preconditions = kube::api::Preconditions { resource_version: volume.resource_version(), uid: volume.uid() };
+        match volumes.delete(name, &DeleteParams::default().preconditions(preconditions)).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => sleep(SEARCH_POLL).await,
+            Err(error) => return Err(api_error(error)),
+            Ok(_) => {
+                return super::wait_until(&volumes, name, limit, "removed", |found| found.is_none().then_some(()))
+                    .await;
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn list<K>(client: &Client) -> Result<Vec<K>>
+where
+    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
+    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
+{
+    Ok(api::<K>(client).list(&ListParams::default()).await.map_err(api_error)?.items)
+}
+
+/// The orphans, once those of disks that were just imported have appeared.
+async fn search(client: &Client) -> Result<Vec<Orphan>> {
+    let (deadline, mut before) = (Instant::now() + SEARCH_TIMEOUT, None);
+    loop {
+        let nodes: Vec<Node> = list(client).await?;
+        let ready = nodes.iter().filter_map(|node| node.status.as_ref());
+        let mut disks = ready
+            .filter(|node| condition::is_true(&node.conditions, CONDITION_READY))
+            .flat_map(|node| node.disk_status.values());
+        let is_opening = disks.any(|status| {
+            let is_unclaimed = |lvol: &String| lvol.strip_suffix("-meta").and_then(name::volume_of_replica).is_some();
+            condition::get(&status.conditions, CONDITION_READY).is_some_and(disk::passes)
+                || status.unmanaged.keys().any(is_unclaimed)
+        });
+        let managers: Vec<InstanceManager> = list(client).await?;
+        let instances = managers.into_iter().filter_map(|manager| manager.status).flat_map(|status| status.instances);
+        let reported: BTreeSet<String> =
+            instances.filter(|(_, one)| one.kind == InstanceKind::Replica).map(|(name, _)| name).collect();
+        let (orphans, replicas): (Vec<Orphan>, Vec<Replica>) = (list(client).await?, list(client).await?);
+        let read = orphans.iter().filter(|orphan| orphan.status.as_ref().is_some_and(|status| status.label.is_some()));
+        let known: BTreeSet<String> =
+            read.map(ResourceExt::name_any).chain(replicas.iter().map(ResourceExt::name_any)).collect();
+        let is_complete = !is_opening && reported.is_subset(&known) && before.as_ref() == Some(&known);
+        if is_complete || Instant::now() >= deadline {
+            return Ok(orphans);
+        }
+        before = Some(known);
+        sleep(SEARCH_POLL).await;
+    }
+}
+
+/// Points out that the disks hold an earlier volume with the name of one that was just created.
+pub(super) async fn warn_of_orphans(client: &Client, volume: &str) {
+    if list::<Orphan>(client).await.is_ok_and(|orphans| orphans.iter().any(|orphan| orphan.spec.volume_name == volume))
+    {
+        eprintln!(
+            "note: the disks hold replicas of an earlier volume named {volume}. They are kept, and the new volume does not use \
+             them. To get the earlier volume back, remove the new one and run `addax volume adopt {volume}`."
+        );
+    }
+}

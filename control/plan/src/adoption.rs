@@ -1,0 +1,173 @@
+//! The volumes that orphans belong to, according to the descriptions on their disks (rule 25).
+//!
+//! `addax volume adopt` lists these, and the volume's plan recreates the objects from them (see `volume::adopt`).
+//!
+//! *Invariants.* Volumes that had the same name at different times are kept apart by their UUIDs. The roles given here are a
+//! forecast: the recovery that completes an adoption decides by the superblocks.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use addax_api::description::{SnapshotDescription, VolumeDescription};
+use addax_api::orphan::ReplicaLabel;
+use addax_api::recovery::RecordSummary;
+use addax_api::volume::Adoption;
+use addax_api::{NAMESPACE, Orphan, ResourceExt, Volume, VolumeSpec};
+
+/// The orphans of one volume.
+#[derive(Clone, Debug)]
+pub struct FoundVolume<'a> {
+    /// Name of the volume.
+    pub name: &'a str,
+    /// Its UUID; empty if no disk records it.
+    pub uuid: &'a str,
+    /// Its readable replicas, the one with the newest description first.
+    pub replicas: Vec<FoundReplica<'a>>,
+}
+
+/// An orphan whose label was read.
+#[derive(Clone, Debug)]
+pub struct FoundReplica<'a> {
+    /// Name of the replica.
+    pub name: &'a str,
+    /// The orphan.
+    pub orphan: &'a Orphan,
+    /// Its label.
+    pub label: &'a ReplicaLabel,
+    /// Its size in bytes.
+    pub size: i64,
+    /// The description in its label.
+    pub description: VolumeDescription,
+}
+
+/// The role of a replica according to the newest description.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It has every acknowledged write.
+    InSync,
+    /// It has missed writes, and will be rebuilt.
+    Stale,
+    /// It belongs to a lineage that a recovery or a forced open has ended, and will be quarantined.
+    Superseded,
+    /// No replica has a description that tells.
+    Unknown,
+}
+
+impl Role {
+    /// The role in words.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::InSync => "in sync",
+            Self::Stale => "stale",
+            Self::Superseded => "superseded",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+impl<'a> FoundVolume<'a> {
+    /// All volumes that these orphans belong to, by name and UUID.
+    pub fn all(orphans: &'a [Orphan]) -> Vec<Self> {
+        let identity = |o: &'a Orphan| Some((o.spec.volume_name.as_str(), label(o)?.volume_uuid.as_str()));
+        let all: BTreeSet<(&str, &str)> = orphans.iter().filter_map(identity).collect();
+        let has_uuid = |name: &str| all.iter().any(|(other, uuid)| *other == name && !uuid.is_empty());
+        let distinct = all.iter().filter(|(name, uuid)| !uuid.is_empty() || !has_uuid(name));
+        distinct.map(|(name, uuid)| Self::of(orphans, name, uuid)).collect()
+    }
+
+    /// The orphans of the volume `name` whose labels do not contradict `uuid`. An empty `uuid` matches all.
+    pub fn of(orphans: impl IntoIterator<Item = &'a Orphan>, name: &'a str, uuid: &'a str) -> Self {
+        let found = |orphan: &'a Orphan| {
+            let label =
+                label(orphan).filter(|label| uuid.is_empty() || ["", uuid].contains(&label.volume_uuid.as_str()))?;
+            let (name, size) = (orphan.metadata.name.as_deref()?, orphan.status.as_ref()?.size);
+            Some(FoundReplica { name, orphan, label, size, description: VolumeDescription::parse(&label.description) })
+        };
+        let own = orphans.into_iter().filter(|orphan| orphan.spec.volume_name == name);
+        let mut replicas: Vec<FoundReplica<'a>> = own.filter_map(found).collect();
+        replicas.sort_by_key(|replica| {
+            let VolumeDescription { record, former_lineages, .. } = &replica.description;
+            Reverse((former_lineages.len(), record.as_ref().map(|record| record.config_number), replica.label.epoch))
+        });
+        let uuid = replicas
+            .first()
+            .map(|newest| newest.label.volume_uuid.as_str())
+            .filter(|_| uuid.is_empty())
+            .unwrap_or(uuid);
+        Self { name, uuid, replicas }
+    }
+
+    /// The newest membership record that a description holds.
+    pub fn record(&self) -> Option<&RecordSummary> {
+        self.replicas.first()?.description.record.as_ref()
+    }
+
+    /// The replicas of that record that were not found. They may hold writes that no other replica has: a rebuild target may have
+    /// become the only in-sync replica since.
+    pub fn missing(&self) -> Vec<&str> {
+        let named = self
+            .record()
+            .into_iter()
+            .flat_map(|record| record.in_sync.iter().chain(&record.rebuilding))
+            .map(String::as_str);
+        named.filter(|name| self.replica(name).is_none()).collect()
+    }
+
+    /// The replica of that name.
+    pub fn replica(&self, name: &str) -> Option<&FoundReplica<'a>> {
+        self.replicas.iter().find(|replica| replica.name == name)
+    }
+
+    /// The role of one of the replicas.
+    pub fn role(&self, replica: &FoundReplica<'_>) -> Role {
+        let Some((newest, record)) = self.replicas.first().zip(self.record()) else { return Role::Unknown };
+        let is_over = |own: &RecordSummary| newest.description.former_lineages.contains(&own.lineage);
+        if record.in_sync.iter().any(|name| name == replica.name) {
+            Role::InSync
+        } else if replica.description.record.as_ref().is_some_and(is_over) {
+            Role::Superseded
+        } else {
+            Role::Stale
+        }
+    }
+
+    /// The snapshots by UUID, each with the replicas that hold it.
+    pub fn snapshots(&self) -> BTreeMap<&str, (&SnapshotDescription, Vec<&'a str>)> {
+        let mut all: BTreeMap<&str, (&SnapshotDescription, Vec<&str>)> = BTreeMap::new();
+        // An entry without a time was derived from an lvol, which may stem from an attempt that this replica completed too late.
+        // It counts only if no manager has described the snapshot, or none could describe that replica.
+        for derived in [false, true] {
+            for replica in &self.replicas {
+                let entries = replica.description.snapshots.iter();
+                for (uuid, entry) in entries.filter(|(_, entry)| entry.created_at.is_none() == derived) {
+                    let (first, holders) = all.entry(uuid).or_insert((entry, Vec::new()));
+                    if !derived || first.created_at.is_none() || replica.description.uuid.is_empty() {
+                        holders.push(replica.name);
+                    }
+                }
+            }
+        }
+        all
+    }
+
+    /// The Volume object that adopts the replicas.
+    pub fn volume(&self) -> Volume {
+        let newest = self.replicas.first().map(|replica| &replica.description);
+        let spec = newest.and_then(|newest| newest.spec.clone()).unwrap_or_else(|| VolumeSpec {
+            number_of_replicas: u32::try_from(self.replicas.len().clamp(1, 20)).unwrap_or(1),
+            ..VolumeSpec::with_size(self.replicas.iter().map(|replica| replica.size).min().unwrap_or(addax_api::MIB))
+        });
+        let adoption = Some(Adoption { uuid: self.uuid.to_owned(), lvol: None });
+        let mut volume = Volume::new(self.name, VolumeSpec { adoption, ..spec });
+        volume.metadata.namespace = Some(NAMESPACE.to_owned());
+        volume.labels_mut().extend(newest.into_iter().flat_map(|newest| newest.labels.clone()));
+        volume
+    }
+}
+
+fn label(orphan: &Orphan) -> Option<&ReplicaLabel> {
+    orphan.status.as_ref()?.label.as_ref()
+}
+
+#[cfg(test)]
+mod tests;

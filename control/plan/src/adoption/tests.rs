@@ -1,0 +1,252 @@
+//! A cluster describes its replicas, loses all objects but its nodes, and adopts the volume again.
+
+use addax_api::recovery::{RecoveryAction, RecoveryRequest};
+use addax_api::snapshot::Holder;
+use addax_api::volume::{CONDITION_RECOVERY_HOLD, LvolReference};
+use addax_api::{Snapshot, Time, condition};
+
+use super::*;
+use crate::action::{AgentCall, Recovery};
+use crate::build::{agent, at, node, observed, replica, setting, snapshot, volume};
+use crate::observed::{AgentReplica, Observed};
+
+const GIB: i64 = 1 << 30;
+const ALL: [&str; 3] = ["v-r-1", "v-r-2", "v-r-3"];
+const SNAPSHOT: &str = "00000000-0000-0000-0000-000000000007";
+
+fn stored<'a>(seen: &'a mut Observed, replica: &str) -> &'a mut AgentReplica {
+    seen.agents.values_mut().find_map(|agent| agent.replicas.get_mut(replica)).unwrap()
+}
+
+/// Settles, with agents that store the descriptions which they are given. Returns the other calls about replicas and records.
+fn run(seen: &mut Observed) -> Vec<AgentCall> {
+    for (_, call) in seen.settle() {
+        if let AgentCall::SetReplicaDescription { name, description } = call {
+            stored(seen, &name).label.as_mut().unwrap().description = description;
+        }
+    }
+    seen.settle().into_iter().map(|(_, call)| call).filter(|call| !matches!(call, AgentCall::PutDisk { .. })).collect()
+}
+
+/// Three nodes with one replica each, promoted to `epoch`, and the snapshot `s` on all of them.
+fn cluster(epoch: u64) -> Observed {
+    let spec = |spec: &mut VolumeSpec| {
+        (spec.checksums, spec.write_through, spec.allowed_hosts) = (true, true, vec!["h".into()])
+    };
+    let mut seen = observed().with(volume("v").in_sync(&ALL).change(spec)).with(snapshot("s", "v"));
+    for (n, name) in ["n1", "n2", "n3"].into_iter().zip(ALL) {
+        let view = agent(n).known_disk("d", GIB).running_replica(name, epoch == 0);
+        seen = seen.with(node(n).disk("d", GIB)).with(view).with(replica(name, "v").on(n, "d"));
+        seen.agents.get_mut(n).unwrap().disks.get_mut("d").unwrap().uuid = n.to_owned();
+        let replica = stored(&mut seen, name);
+        replica.label = Some(ReplicaLabel { epoch, ..ReplicaLabel::default() });
+        replica.snapshots = Some([(SNAPSHOT.to_owned(), 0)].into());
+    }
+    seen.edit::<Snapshot>("s", |snapshot| {
+        let status = snapshot.status.get_or_insert_default();
+        (status.uuid, status.tree_version, status.created_at) = (SNAPSHOT.to_owned(), 1, Some(Time(at(-5))));
+        status.replicas = ALL.map(|name| (name.to_owned(), Holder::default())).into();
+    });
+    assert_eq!(run(&mut seen), []);
+    seen
+}
+
+/// Changes the membership record, as an engine or a recovery does.
+fn update_record(seen: &mut Observed, lineage: &str, in_sync: &[&str]) {
+    seen.edit::<Volume>("v", |volume| {
+        let config = volume.status.as_mut().unwrap().config.as_mut().unwrap();
+        (config.lineage, config.config_number) = (lineage.to_owned(), config.config_number + 1);
+        config.in_sync = in_sync.iter().map(|name| (*name).to_owned()).collect();
+    });
+    run(seen);
+}
+
+/// Deletes the objects of the volume, and the replicas that are `gone`.
+fn disaster(seen: &mut Observed, gone: &[&str]) {
+    (seen.volumes, seen.replicas, seen.snapshots, seen.attachments, seen.engines) = Default::default();
+    seen.agents.values_mut().for_each(|agent| agent.replicas.retain(|name, _| !gone.contains(&name.as_str())));
+    assert_eq!(run(seen), []);
+}
+
+fn adopt(seen: &mut Observed, through: &str) -> Vec<AgentCall> {
+    seen.edit::<Orphan>(through, |orphan| orphan.spec.adopt = true);
+    run(seen)
+}
+
+fn request(seen: &mut Observed, action: RecoveryAction, replica: &str, lost: &[&str]) -> Vec<AgentCall> {
+    let request = RecoveryRequest {
+        id: format!("{replica}{}", lost.len()),
+        action,
+        replica: replica.to_owned(),
+        lost: lost.iter().map(|name| (*name).to_owned()).collect(),
+        confirm: "v".to_owned(),
+        requested_by: "me".to_owned(),
+        not_after: Time(at(60)),
+    };
+    seen.edit::<Volume>("v", |volume| volume.spec.recovery = Some(request));
+    run(seen)
+}
+
+fn recovery(calls: &[AgentCall]) -> &Recovery {
+    let [AgentCall::RecoverVolume(recovery)] = calls else { panic!("{calls:?}") };
+    recovery
+}
+
+fn status(seen: &Observed) -> &addax_api::VolumeStatus {
+    seen.volumes.get("v").unwrap().status.as_ref().unwrap()
+}
+
+fn hold(seen: &Observed) -> &str {
+    &condition::get(&status(seen).conditions, CONDITION_RECOVERY_HOLD).unwrap().message
+}
+
+fn kept(seen: &Observed, orphan: &str) -> (String, String) {
+    let kept = &seen.orphans.get(orphan).unwrap().status.as_ref().unwrap().conditions[0];
+    (kept.reason.clone(), kept.message.clone())
+}
+
+#[test]
+fn rule_25_the_objects_are_recreated_and_the_record_is_left_to_the_superblocks() {
+    let mut seen = cluster(3);
+    seen.edit::<Volume>("v", |volume| volume.metadata.uid = Some("original".to_owned()));
+    run(&mut seen);
+    update_record(&mut seen, "l", &ALL[1..]);
+    disaster(&mut seen, &[]);
+    assert!(kept(&seen, ALL[0]).1.contains("`addax volume adopt v`"));
+    let orphans: Vec<Orphan> = seen.orphans.iter().cloned().collect();
+    let [found] = &FoundVolume::all(&orphans)[..] else { panic!() };
+    assert_eq!(ALL.map(|name| found.role(found.replica(name).unwrap())), [Role::Stale, Role::InSync, Role::InSync]);
+
+    let calls = adopt(&mut seen, ALL[0]);
+    assert!(recovery(&calls).replicas.iter().map(|(name, _)| name).eq(ALL) && recovery(&calls).lost.is_empty());
+    let volume = seen.volumes.get("v").unwrap();
+    assert!(
+        volume.is_adopting()
+            && volume.spec.checksums
+            && volume.spec.write_through
+            && volume.spec.allowed_hosts.is_empty()
+    );
+    assert_eq!((volume.uuid(), volume.spec.number_of_replicas), ("original", 3));
+    let snapshot = seen.snapshots.get("s").unwrap().status.as_ref().unwrap();
+    assert!(snapshot.ready && snapshot.replicas.keys().eq(ALL), "{snapshot:?}");
+    assert_eq!((snapshot.uuid.as_str(), &snapshot.created_at), (SNAPSHOT, &Some(Time(at(-5)))));
+}
+
+#[test]
+fn a_node_that_can_read_superblocks_adopts_the_volume() {
+    for native in ["n1", "n2", "n3"] {
+        let mut seen = cluster(3);
+        for (node, agent) in &mut seen.agents {
+            agent.disks.get_mut("d").unwrap().no_overcommit = node != native;
+        }
+        disaster(&mut seen, &[]);
+        recovery(&adopt(&mut seen, ALL[0]));
+        assert_eq!(status(&seen).owner_id, native);
+    }
+}
+
+#[test]
+fn rule_21_a_stale_replica_does_not_win_while_a_replica_that_it_knows_is_missing() {
+    for epoch in [0, 3] {
+        let mut seen = cluster(epoch);
+        disaster(&mut seen, &ALL[1..]);
+        assert_eq!(adopt(&mut seen, ALL[0]), []);
+        assert!(hold(&seen).contains("`addax volume recover v --lost v-r-2 --lost v-r-3`"), "{}", hold(&seen));
+        assert_eq!(request(&mut seen, RecoveryAction::Recover, "", &ALL[1..2]), []);
+        assert!(status(&seen).config.is_none());
+        let calls = request(&mut seen, RecoveryAction::Recover, "", &ALL[1..]);
+        match &status(&seen).config {
+            Some(config) => assert!(epoch == 0 && config.in_sync == ALL[..1] && status(&seen).is_discarded(ALL[2])),
+            None => assert!(epoch > 0 && recovery(&calls).lost == ALL[1..] && recovery(&calls).replicas.len() == 3),
+        }
+    }
+}
+
+#[test]
+fn rule_11_replicas_of_an_ended_lineage_are_excluded_and_cannot_be_forced_over_an_in_sync_one() {
+    let mut seen = cluster(3);
+    update_record(&mut seen, "forced", &ALL[2..]);
+    disaster(&mut seen, &[]);
+    assert_eq!(recovery(&adopt(&mut seen, ALL[0])).lost, ALL[..2]);
+    request(&mut seen, RecoveryAction::ForceOpen, ALL[0], &[]);
+    assert!(status(&seen).recoveries[0].message.contains("not in sync") && status(&seen).config.is_none());
+    request(&mut seen, RecoveryAction::ForceOpen, ALL[2], &[]);
+    let config = status(&seen).config.as_ref().unwrap();
+    assert!(config.in_sync == ALL[2..] && config.epoch > 3 && !config.clean && status(&seen).discarded.len() == 2);
+}
+
+#[test]
+fn rule_22_deleting_a_volume_before_its_adoption_is_complete_deletes_no_data() {
+    let mut seen = cluster(3);
+    disaster(&mut seen, &ALL[2..]);
+    adopt(&mut seen, ALL[0]);
+    seen.edit::<Volume>("v", |volume| volume.metadata.deletion_timestamp = Some(Time(at(0))));
+    // Every call of every reconcile counts here, not only those of the settled state.
+    for _ in 0..10 {
+        for (key, node) in crate::related::everything(&seen).iter().flat_map(|key| ["n1", "n2", "n3"].map(|n| (key, n)))
+        {
+            let actions = crate::plan(&seen.clone().me(node), key, at(0));
+            assert!(
+                crate::build::calls(&actions).iter().all(|call| matches!(call, AgentCall::PutDisk { .. })),
+                "{actions:?}"
+            );
+            seen = seen.apply(&actions);
+        }
+    }
+    assert!(
+        seen.volumes.is_empty() && seen.replicas.is_empty() && seen.snapshots.is_empty() && seen.orphans.len() == 2
+    );
+}
+
+#[test]
+fn a_new_volume_of_the_same_name_neither_uses_nor_deletes_the_old_replicas() {
+    let mut seen = cluster(0);
+    disaster(&mut seen, &[]);
+    let mut seen = seen
+        .with(setting("orphan-auto-deletion", "true"))
+        .with(setting("orphan-auto-deletion-grace-seconds", "0"))
+        .with(volume("v").replicas(1).in_sync(&["v-r-new"]))
+        .with(replica("v-r-new", "v").on("n1", "d"));
+    let new = AgentReplica { label: None, ..stored(&mut seen, ALL[0]).clone() };
+    seen.agents.get_mut("n1").unwrap().replicas.insert("v-r-new".to_owned(), new);
+    seen.edit::<Volume>("v", |volume| volume.metadata.uid = Some("new".to_owned()));
+    assert_eq!(adopt(&mut seen, ALL[0]), []);
+    assert_eq!((kept(&seen, ALL[0]).0.as_str(), seen.replicas.len()), ("OtherVolume", 1));
+    assert!(!seen.orphans.get(ALL[0]).unwrap().spec.adopt);
+}
+
+#[test]
+fn a_replica_object_that_the_record_names_is_recreated() {
+    let mut seen = cluster(3);
+    seen.replicas.remove(ALL[1]);
+    assert_eq!(run(&mut seen), []);
+    assert_eq!((seen.replicas.get(ALL[1]).unwrap().spec.node_id.as_str(), seen.orphans.len()), ("n2", 0));
+}
+
+#[test]
+fn a_foreign_lvol_becomes_the_only_replica_with_its_own_size() {
+    let lvol = Some(LvolReference { node: "n1".to_owned(), disk: "d".to_owned(), name: "theirs".to_owned() });
+    let mut seen = observed()
+        .with(node("n1").disk("d", GIB))
+        .with(agent("n1").known_disk("d", GIB))
+        .with(volume("v").replicas(1).change(|spec| spec.adoption = Some(Adoption { lvol, ..Adoption::default() })));
+    let [AgentCall::StartReplica { name, create: true, adopt_lvol, .. }] = &run(&mut seen)[..] else { panic!() };
+    assert_eq!(adopt_lvol, "theirs");
+    seen = seen.with(agent("n1").known_disk("d", GIB).running_replica(name, true));
+    let snapshots =
+        [(SNAPSHOT.to_owned(), SnapshotDescription { name: "Not A Name".to_owned(), ..Default::default() })];
+    let description = VolumeDescription { snapshots: snapshots.into(), ..Default::default() }.to_json();
+    let replica = stored(&mut seen, name);
+    (replica.size_bytes, replica.snapshots) = (8 << 20, Some([(SNAPSHOT.to_owned(), 0)].into()));
+    replica.label = Some(ReplicaLabel { description, ..ReplicaLabel::default() });
+    assert_eq!(run(&mut seen), []);
+    assert_eq!(
+        (status(&seen).config.as_ref().unwrap().size, seen.volumes.get("v").unwrap().spec.size),
+        (8 << 20, 8 << 20)
+    );
+    assert!(
+        seen.orphans.is_empty()
+            && seen.snapshots.names().all(|name| name.starts_with("v-"))
+            && seen.snapshots.len() == 1
+    );
+}

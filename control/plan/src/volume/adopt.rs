@@ -1,0 +1,384 @@
+//! Adoption: recreating a volume's Replica and Snapshot objects and its membership record from its disks (rules 21 and 25).
+//!
+//! *Flow.* While a volume with `spec.adoption` has no membership record, it is on recovery hold, and each reconcile
+//! 1. creates a Replica for each of its orphans, or the one that takes over a foreign lvol;
+//! 2. creates a Snapshot for each snapshot that they hold, and fills in its status;
+//! 3. has the agent recover the record from the superblocks. If no engine has ever used the replicas, or an operator forces one
+//!    of them open, the record is written here.
+//!
+//! *Invariants.* Adoption deletes nothing. It ignores a missing replica only if an operator names that replica as lost.
+//! Deleting the volume before it has a record leaves all data on the disks.
+//!
+//! *When things fail.* The condition `RecoveryHold` says what the adoption waits for, and which command resolves it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use addax_api::description::SnapshotDescription;
+use addax_api::recovery::{DiscardedReplica, RecoveryAction, RecoveryOutcome, RecoveryRequest};
+use addax_api::replica::CONDITION_INSTANCE_READY;
+use addax_api::volume::{
+    CONDITION_INITIALISED, CONDITION_RECOVERY_HOLD, LvolReference, SnapshotTree, VolumeConfig, VolumeState,
+};
+use addax_api::{
+    DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaSpec, ResourceExt, Snapshot, SnapshotSpec, Time,
+    condition, name,
+};
+
+use super::{Pass, recovery, state_of};
+use crate::action::{Action, Object};
+use crate::adoption::{FoundReplica, FoundVolume, Role};
+use crate::observed::Tabled;
+use crate::replica::record_names;
+use crate::{hash, write};
+
+/// How far a forced record's epoch is above all that were found: an engine of the lost record may have raised it unseen.
+const FORCED_EPOCH_MARGIN: u64 = 1 << 16;
+
+/// Recreates the Replica objects that the status of a volume names, and makes the spec of an adopted volume fit its record.
+pub(super) fn reclaim(pass: &mut Pass<'_>) {
+    let (observed, volume) = (pass.observed, pass.old);
+    let status = volume.status.as_ref();
+    let is_kept = |name: &str| status.is_some_and(|s| s.is_discarded(name) && !recovery::is_purging(s, name));
+    let named = observed.orphans.of_volume(pass.name).filter(|orphan| {
+        let name = orphan.name_any();
+        (record_names(volume, &name) || is_kept(&name)) && observed.nodes.get(&orphan.spec.node_id).is_some()
+    });
+    FoundVolume::of(named, pass.name, "").replicas.iter().for_each(|replica| create_replica(pass, replica));
+    if let Some(config) = pass.config().filter(|_| volume.spec.adoption.is_some()) {
+        let spec = &mut pass.new.spec;
+        (spec.size, spec.min_in_sync) = (spec.size.max(config.size), config.min_in_sync);
+        spec.number_of_replicas = spec.number_of_replicas.max(config.min_in_sync);
+    }
+}
+
+/// One step of the adoption of a volume that has no membership record yet.
+pub(super) fn step(pass: &mut Pass<'_>) {
+    recovery::tell(pass);
+    let request = recovery::unanswered(pass);
+    let outcome = match request.as_ref().map(|request| check(pass, request)) {
+        Some(Err(why)) => Err(Stop::Rejected(why)),
+        _ => advance(pass, request.as_ref()),
+    };
+    let (reason, message) = match (outcome, &request) {
+        (Ok(()), _) => {
+            condition::remove(&mut pass.status().conditions, CONDITION_RECOVERY_HOLD);
+            return;
+        }
+        (Err(Stop::Rejected(why)), Some(request)) => return recovery::refuse(pass, request, why),
+        (Err(Stop::Rejected(why)), None) => ("AdoptionBlocked", why),
+        (Err(Stop::Waiting(why)), _) => ("Adopting", why),
+    };
+    if let Some(request) = request {
+        pass.actions.push(Action::RequeueAt(write::after(request.not_after.0, 1)));
+    }
+    pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
+    pass.set_condition(CONDITION_INITIALISED, false, reason, &message);
+}
+
+/// Why the volume has no record after this reconcile.
+enum Stop {
+    /// The adoption continues by itself.
+    Waiting(String),
+    /// The adoption needs an operator.
+    Rejected(String),
+}
+
+fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
+    recovery::check_confirmed(pass, request)?;
+    match recovery::failure(pass, &request.id) {
+        _ if request.action == RecoveryAction::Purge => {
+            Err("no replica is removed before the adoption is complete".to_owned())
+        }
+        Some(failure) => Err(failure.message.clone()),
+        None => Ok(()),
+    }
+}
+
+fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(), Stop> {
+    let forced = request.filter(|request| request.action == RecoveryAction::ForceOpen).map(|request| &request.replica);
+    let lost = request.map_or(&[][..], |request| &request.lost);
+    let found = find(pass)?;
+    let is_needed = |replica: &&FoundReplica<'_>| match forced {
+        Some(forced) => replica.name == forced,
+        None => !lost.iter().any(|name| name == replica.name) && found.role(replica) != Role::Superseded,
+    };
+    let needed: Vec<&FoundReplica<'_>> = found.replicas.iter().filter(is_needed).collect();
+    found.replicas.iter().for_each(|replica| create_replica(pass, replica));
+    if found.replicas.iter().any(|replica| !pass.replicas.contains_key(replica.name)) {
+        return Err(Stop::Waiting("creating the Replica objects".to_owned()));
+    }
+    for replica in &needed {
+        require_running(pass, replica.name).map_err(|stop| match stop {
+            Stop::Rejected(why) => Stop::Rejected(format!("{why}; {}", without(pass, replica.name))),
+            waiting => waiting,
+        })?;
+    }
+    restore_snapshots(pass, &found)?;
+    if let Some(forced) = forced {
+        return force(pass, &found, forced, request);
+    }
+    let missing: Vec<&str> = found.missing().into_iter().filter(|name| !lost.iter().any(|lost| lost == name)).collect();
+    if !missing.is_empty() {
+        return Err(Stop::Rejected(format!(
+            "replica {} was not found and may hold newer writes; import its disk, or, {}",
+            missing.join(", "),
+            without(pass, &missing.join(" --lost "))
+        )));
+    }
+    let superseded = found.replicas.iter().filter(|replica| found.role(replica) == Role::Superseded);
+    let excluded: BTreeSet<&str> =
+        superseded.map(|replica| replica.name).chain(lost.iter().map(String::as_str)).collect();
+    if needed.iter().any(|replica| replica.label.epoch > 0) {
+        return Err(recover(pass, request, &excluded));
+    }
+    // No engine has used the replicas, so there are no superblocks, and the first record still applies.
+    let in_sync = needed.iter().copied().filter(|replica| found.role(replica) == Role::InSync);
+    let mut members: Vec<&FoundReplica<'_>> = in_sync.collect();
+    if found.record().is_none() {
+        members.extend(needed.iter().copied().max_by_key(|replica| !replica.description.sources.is_empty()));
+    }
+    if members.is_empty() {
+        return Err(Stop::Rejected("none of the remaining replicas holds the volume's data".to_owned()));
+    }
+    write_record(pass, &found, &members, &excluded, request);
+    Ok(())
+}
+
+fn without(pass: &Pass<'_>, replica: &str) -> String {
+    format!("if a replica is lost, run `addax volume recover {} --lost {replica}`", pass.name)
+}
+
+/// The replicas that the volume adopts. For a foreign lvol, that is the replica which has taken it over.
+fn find<'a>(pass: &mut Pass<'a>) -> Result<FoundVolume<'a>, Stop> {
+    let adoption = pass.old.spec.adoption.as_ref();
+    let orphans = || pass.observed.orphans.of_volume(pass.name);
+    let found = match adoption.and_then(|adoption| adoption.lvol.as_ref()) {
+        None if orphans().any(|orphan| orphan.status.as_ref().is_none_or(|status| status.conditions.is_empty())) => {
+            return Err(Stop::Waiting("reading the replica labels".to_owned()));
+        }
+        None => FoundVolume::of(orphans(), pass.name, adoption.map_or("", |adoption| &adoption.uuid)),
+        Some(lvol) => {
+            let uid = pass.old.uid().unwrap_or_default();
+            let replica = name::replica_name(pass.name, &hash::suffix(&[&uid], name::REPLICA_SUFFIX_LEN));
+            let found = FoundVolume::of(orphans().filter(|orphan| orphan.name_any() == replica), pass.name, "");
+            take_over(pass, &replica, lvol)?;
+            found
+        }
+    };
+    if found.replicas.is_empty() {
+        let why = "no readable replica of the volume has been found; import its disks, and see `addax orphan ls`";
+        return Err(Stop::Waiting(why.to_owned()));
+    }
+    Ok(found)
+}
+
+/// Creates the replica that takes over a foreign lvol, and waits for it.
+fn take_over(pass: &mut Pass<'_>, replica: &str, lvol: &LvolReference) -> Result<(), Stop> {
+    if !pass.replicas.contains_key(replica) {
+        let LvolReference { node, disk, name } = lvol.clone();
+        if pass.observed.nodes.get(&node).is_none_or(|found| !found.spec.disks.contains_key(&disk)) {
+            return Err(Stop::Rejected(format!("there is no disk {node}/{disk}; add it with `addax disk import`")));
+        }
+        let size = pass.old.spec.size;
+        create(
+            pass,
+            replica,
+            ReplicaSpec { node_id: node, disk_id: disk, size, adopt_lvol: name, ..ReplicaSpec::default() },
+        );
+    }
+    require_running(pass, replica)
+}
+
+fn create_replica(pass: &mut Pass<'_>, found: &FoundReplica<'_>) {
+    if pass.observed.replicas.get(found.name).is_none() {
+        let (node_id, disk_id) = (found.orphan.spec.node_id.clone(), found.orphan.spec.disk_id.clone());
+        let sources = found.description.sources.clone();
+        create(pass, found.name, ReplicaSpec { node_id, disk_id, size: found.size, sources, ..ReplicaSpec::default() });
+    }
+}
+
+fn create(pass: &mut Pass<'_>, name: &str, spec: ReplicaSpec) {
+    let spec = ReplicaSpec { volume_name: pass.name.to_owned(), desire_state: DesiredState::Running, ..spec };
+    let mut replica = Replica::new(name, spec);
+    replica.metadata = pass.meta(name, true);
+    let node = replica.spec.node_id.clone();
+    replica.labels_mut().insert(LABEL_NODE.to_owned(), node);
+    pass.actions.push(Action::Create(Box::new(Object::Replica(replica))));
+}
+
+fn require_running(pass: &Pass<'_>, name: &str) -> Result<(), Stop> {
+    let replica = pass.replicas.get(name);
+    let ready =
+        replica.and_then(|replica| condition::get(&replica.status.as_ref()?.conditions, CONDITION_INSTANCE_READY));
+    let why = ready.filter(|ready| !ready.message.is_empty()).map(|ready| format!(": {}", ready.message));
+    let why = why.unwrap_or_default();
+    match replica.map(state_of) {
+        Some(InstanceState::Running) => Ok(()),
+        Some(InstanceState::Error) => Err(Stop::Rejected(format!("replica {name} cannot be started{why}"))),
+        _ => Err(Stop::Waiting(format!("waiting for replica {name}{why}"))),
+    }
+}
+
+/// Creates the Snapshot objects, fills in their status, and waits until their owners have confirmed the holders.
+fn restore_snapshots(pass: &mut Pass<'_>, found: &FoundVolume<'_>) -> Result<(), Stop> {
+    let mut snapshots: Vec<_> = found.snapshots().into_iter().collect();
+    // Of two snapshots that had the same name at different times, the newer one keeps it.
+    snapshots.sort_by_key(|(_, (entry, _))| Reverse(entry.tree_version));
+    let (mut names, mut pending) = (BTreeSet::new(), 0);
+    for (uuid, (entry, holders)) in snapshots {
+        let is_it = |object: &&Snapshot| {
+            object.spec.adopted_uuid == uuid || object.status.as_ref().is_some_and(|status| status.uuid == uuid)
+        };
+        let is_restored = match pass.observed.snapshots.of_volume(pass.name).find(is_it) {
+            Some(object) => object.is_deleting() || restore_status(pass, object, (uuid, entry), &holders),
+            None => {
+                create_snapshot(pass, uuid, entry, &mut names);
+                false
+            }
+        };
+        pending += usize::from(!is_restored);
+    }
+    if pending == 0 { Ok(()) } else { Err(Stop::Waiting("restoring the Snapshot objects".to_owned())) }
+}
+
+fn create_snapshot(pass: &mut Pass<'_>, uuid: &str, entry: &SnapshotDescription, names: &mut BTreeSet<String>) {
+    let is_free = name::validate_label("", &entry.name, name::MAX_LABEL).is_ok()
+        && pass.observed.snapshots.get(&entry.name).is_none()
+        && names.insert(entry.name.clone());
+    let name = if is_free { entry.name.clone() } else { format!("{}-{}", pass.name, hash::suffix(&[uuid], 10)) };
+    let (volume, description) = (pass.name.to_owned(), entry.description.clone());
+    let mut snapshot = Snapshot::new(&name, SnapshotSpec { volume, description, adopted_uuid: uuid.to_owned() });
+    snapshot.metadata = pass.meta(&name, true);
+    // Like every snapshot, it is deleted by the volume's plan and not by the garbage collector.
+    snapshot.metadata.owner_references = None;
+    snapshot.labels_mut().extend(entry.labels.clone());
+    pass.actions.push(Action::Create(Box::new(Object::Snapshot(snapshot))));
+}
+
+/// Returns whether the status is complete.
+fn restore_status(
+    pass: &mut Pass<'_>,
+    old: &Snapshot,
+    (uuid, entry): (&str, &SnapshotDescription),
+    holders: &[&str],
+) -> bool {
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    if !status.is_taken() {
+        status.uuid = uuid.to_owned();
+        status.created_at = entry.created_at.clone().or(Some(Time(pass.now)));
+        (status.tree_version, status.size) = (entry.tree_version, entry.size);
+        (status.parent, status.head, status.head_of) =
+            (entry.parent.clone(), entry.head.clone(), entry.head_of.clone());
+    }
+    let mut is_confirmed = true;
+    for holder in holders {
+        let listed = pass.replicas.get(*holder).and_then(|replica| replica.status.as_ref()?.snapshots.as_ref());
+        if listed.is_none_or(|listed| listed.contains_key(uuid)) {
+            is_confirmed &= status.replicas.entry((*holder).to_owned()).or_default().seen || listed.is_none();
+        }
+    }
+    pass.actions.extend(write::patches(old, &new));
+    is_confirmed && new == *old
+}
+
+/// Asks the agent to recover the record from the superblocks, without the `excluded` replicas.
+fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BTreeSet<&str>) -> Stop {
+    // Each attempt fences the replicas, so one that was rejected is repeated only when the replicas have changed.
+    let names: Vec<&str> = pass.replicas.keys().map(String::as_str).chain([pass.old.uuid()]).collect();
+    let mut call = recovery::unrequested(pass, format!("adopt-{}", hash::suffix(&names, 10)), "the adoption");
+    match (request, recovery::failure(pass, &call.id)) {
+        (Some(request), _) => call = recovery::recovery(pass, request),
+        (None, Some(failure)) if failure.over => {
+            let force = format!("to choose one, run `addax volume force-open {} --replica REPLICA`", pass.name);
+            return Stop::Rejected(format!("{}; {}; {force}", failure.message, without(pass, "REPLICA")));
+        }
+        (None, Some(failure)) if pass.now < failure.retry_at => {
+            pass.actions.push(Action::RequeueAt(failure.retry_at));
+            return Stop::Waiting(format!("recovering the membership record (retrying): {}", failure.message));
+        }
+        (None, _) => {}
+    }
+    call.lost = excluded.iter().map(|name| (*name).to_owned()).collect();
+    call.replicas
+        .extend(call.lost.iter().filter(|name| !pass.replicas.contains_key(*name)).map(|name| (name.clone(), None)));
+    match pass.observed.agent(&pass.observed.this_node.name) {
+        Some(_) => recovery::ask(pass, call),
+        None => recovery::look_again(pass),
+    }
+    Stop::Waiting("recovering the membership record from the replicas".to_owned())
+}
+
+/// Makes one replica the volume without reading superblocks, which replicas that only upstream SPDK has served do not have.
+fn force(
+    pass: &mut Pass<'_>,
+    found: &FoundVolume<'_>,
+    name: &str,
+    request: Option<&RecoveryRequest>,
+) -> Result<(), Stop> {
+    let reject = |why: String| Err(Stop::Rejected(why));
+    let Some(chosen) = found.replica(name) else {
+        return reject(format!(
+            "replica is {name:?}: a readable replica of the volume is required; see `addax orphan ls`"
+        ));
+    };
+    if chosen.description.record.as_ref().is_some_and(|record| record.rebuilding.iter().any(|other| other == name)) {
+        return reject(format!("replica {name} was being rebuilt, so it holds a mixture of old and new data"));
+    }
+    let is_better =
+        |other: &&FoundReplica<'_>| found.role(other) == Role::InSync && require_running(pass, other.name).is_ok();
+    if let Some(better) = found.replicas.iter().find(is_better).filter(|_| found.role(chosen) != Role::InSync) {
+        return reject(format!("replica {name} is not in sync, while replica {} is and can be reached", better.name));
+    }
+    let others = found.replicas.iter().map(|other| other.name).chain(found.missing()).filter(|other| *other != name);
+    write_record(pass, found, &[chosen], &others.collect(), request);
+    Ok(())
+}
+
+/// Writes the first record of a new lineage, quarantines the `excluded` replicas, and completes the request.
+fn write_record(
+    pass: &mut Pass<'_>,
+    found: &FoundVolume<'_>,
+    members: &[&FoundReplica<'_>],
+    excluded: &BTreeSet<&str>,
+    request: Option<&RecoveryRequest>,
+) {
+    let Some(first) = members.first() else { return };
+    let last_epoch = found.replicas.iter().map(|replica| replica.label.epoch).max().filter(|epoch| *epoch > 0);
+    let described_size = first.description.spec.as_ref().map(|spec| spec.size);
+    let config = VolumeConfig {
+        lineage: pass.old.uid().unwrap_or_default(),
+        epoch: last_epoch.map_or(0, |epoch| epoch.saturating_add(FORCED_EPOCH_MARGIN)),
+        config_number: found.record().map_or(0, |record| record.config_number) + 1,
+        in_sync: members.iter().map(|member| member.name.to_owned()).collect(),
+        min_in_sync: pass.old.spec.min_in_sync,
+        // A used replica may have been expanded after it was last described.
+        size: described_size.filter(|_| first.label.epoch == 0).unwrap_or(first.size),
+        clean: last_epoch.is_none(),
+        snapshots: SnapshotTree {
+            version: found.snapshots().values().map(|(entry, _)| entry.tree_version).max().unwrap_or(0),
+            head: first.label.head.clone(),
+            head_of: first.label.head_of.clone(),
+            ..SnapshotTree::default()
+        },
+        ..VolumeConfig::default()
+    };
+    let message = format!("the volume was adopted with in-sync replica {}", config.in_sync.join(", "));
+    let (at, by) = (Time(pass.now), request.map_or("adoption", |request| &request.id));
+    let quarantine = |name: &&str| DiscardedReplica {
+        replica: (*name).to_owned(),
+        at: at.clone(),
+        by: by.to_owned(),
+        purging: false,
+    };
+    let generation = pass.settings.recovery_generation;
+    let status = pass.status();
+    (status.config, status.recovery_generation, status.state) = (Some(config), generation, VolumeState::Detached);
+    status.discarded = excluded.iter().map(quarantine).collect();
+    pass.set_condition(CONDITION_INITIALISED, true, "Recorded", "");
+    if let Some(request) = request {
+        let discarded = excluded.iter().map(|name| (*name).to_owned()).collect();
+        recovery::answer(pass, request, RecoveryOutcome::Done, message, discarded);
+    }
+}

@@ -1,0 +1,113 @@
+//! Turning an lvol that another system wrote (SPDK, Longhorn v2, Mayastor) into the data of a replica.
+//!
+//! No data is copied or changed: the lvol and its snapshots are renamed. A snapshot is taken over if no other writable lvol
+//! depends on it. The others, and all snapshots on upstream SPDK, which cannot rename them, stay unmanaged and keep backing the
+//! replica.
+//!
+//! *Invariants.* The record names the lvol and its snapshots before anything is renamed, and every step can be repeated. The lvol
+//! is renamed first and by its original name, so only one replica can take it over.
+
+use addax_api::description::VolumeDescription;
+
+use super::check_size;
+use super::restore::{SnapshotTree, belongs_to, describe_tree, replica_names};
+use crate::disk::{CLUSTER_BYTES, ReadyDisk};
+use crate::error::AgentError;
+use crate::rpc::Lvol;
+use crate::state::{ForeignLvol, ReplicaRecord, snapshot_lvol_name};
+
+/// Longhorn v2 names a snapshot lvol `<replica>-snap-<name>`.
+const LONGHORN_INFIX: &str = "-snap-";
+
+/// Completes the record of a new replica that adopts the lvol `name`, or rejects the lvol. The disk is not changed.
+pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str) -> Result<ReplicaRecord, AgentError> {
+    let client = &disk.plane.client;
+    let reject =
+        |why: &str| AgentError::Forbidden(format!("cannot adopt lvol '{name}' of disk '{}': {why}", record.disk));
+    let lvols = client.lvols_of(&disk.store).await?;
+    let replicas = replica_names(&lvols);
+    let managed_by = |lvol: &str| replicas.iter().find(|replica| belongs_to(replica)(lvol));
+    let lvol = lvols.iter().find(|lvol| lvol.name == name);
+    let lvol = lvol.ok_or_else(|| reject("the disk has no such lvol; `addax disk show` lists its lvols"))?;
+    if let Some(replica) = managed_by(name) {
+        return Err(reject(&format!("it belongs to replica '{replica}'; adopt that replica's volume instead")));
+    }
+    if lvol.is_snapshot {
+        return Err(reject("it is a read-only snapshot; adopt the writable lvol that is backed by it"));
+    }
+    let external = || reject("it depends on an external snapshot; inflate it in the system that created it");
+    // An lvol whose external snapshot is missing has no bdev.
+    client.find_bdev(&lvol.uuid.to_string()).await?.ok_or_else(external)?;
+    let head = client.kin_of(&lvol.uuid.to_string()).await?;
+    let (mut tree, mut is_exclusive) = (SnapshotTree::new(), disk.plane.has("addax_lvol_rename_snapshot"));
+    let mut kin = head.clone();
+    while let Some(parent) = kin.base_snapshot.clone() {
+        kin = client.kin_of(&disk.lvol_alias(&parent)).await?;
+        is_exclusive =
+            is_exclusive && managed_by(&parent).is_none() && add_subtree(disk, &lvols, name, parent, &mut tree).await?;
+    }
+    if kin.esnap_clone {
+        return Err(external());
+    }
+    let mut description = VolumeDescription::default();
+    describe_tree(&mut description, &tree, head.base_snapshot.as_deref(), &record);
+    for (lvol, (id, _)) in &tree {
+        if let Some(snapshot) = description.snapshots.get_mut(&id.to_string()) {
+            snapshot.name = lvol.rsplit(LONGHORN_INFIX).next().unwrap_or(lvol).to_owned();
+            snapshot.description = format!("Adopted from lvol {lvol}");
+        }
+    }
+    record.size = record.size.max(head.size.next_multiple_of(CLUSTER_BYTES));
+    check_size(record.size)?;
+    record.description = description.to_json();
+    record.foreign = Some(ForeignLvol { name: name.to_owned(), uuid: lvol.uuid });
+    Ok(record)
+}
+
+/// Adds `root` and its descendants to `tree`, unless one of them is a writable lvol other than `head`. Returns whether it did.
+async fn add_subtree(
+    disk: &ReadyDisk,
+    lvols: &[Lvol],
+    head: &str,
+    root: String,
+    tree: &mut SnapshotTree,
+) -> Result<bool, AgentError> {
+    let (mut added, mut pending) = (SnapshotTree::new(), vec![root]);
+    while let Some(name) = pending.pop() {
+        let Some(lvol) = lvols.iter().find(|lvol| lvol.name == name && lvol.is_snapshot) else { return Ok(false) };
+        let kin = disk.plane.client.kin_of(&lvol.uuid.to_string()).await?;
+        pending.extend(kin.clones.iter().filter(|clone| *clone != head && !tree.contains_key(*clone)).cloned());
+        added.insert(name, (lvol.uuid, kin));
+    }
+    tree.append(&mut added);
+    Ok(true)
+}
+
+/// Gives the lvol, and the snapshots that [`plan`] chose, the names of the replica.
+pub(super) async fn take_over(
+    disk: &ReadyDisk,
+    record: &ReplicaRecord,
+    foreign: &ForeignLvol,
+) -> Result<(), AgentError> {
+    let client = &disk.plane.client;
+    let lvols = client.lvols_of(&disk.store).await?;
+    match lvols.iter().find(|lvol| lvol.uuid == foreign.uuid).map(|lvol| &lvol.name) {
+        Some(name) if *name == record.replica => {}
+        Some(name) if *name == foreign.name => {
+            client.rename_lvol(&disk.lvol_alias(name), &record.replica, false).await?
+        }
+        _ => {
+            let text =
+                format!("cannot adopt lvol '{}': it was deleted, or another volume has adopted it", foreign.name);
+            return Err(AgentError::Damaged(text));
+        }
+    }
+    let chosen = VolumeDescription::parse(&record.description).snapshots;
+    for lvol in lvols.iter().filter(|lvol| chosen.contains_key(&lvol.uuid.to_string())) {
+        let name = snapshot_lvol_name(&record.replica, &lvol.uuid);
+        if lvol.name != name {
+            client.rename_lvol(&lvol.uuid.to_string(), &name, true).await?;
+        }
+    }
+    Ok(())
+}

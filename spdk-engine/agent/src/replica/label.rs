@@ -1,0 +1,166 @@
+//! Reading and writing a replica's record, and checking a restored record before an engine is admitted (rule 25).
+//!
+//! The record is stored as the label of the replica's meta lvol, and cached in the agent's state directory. Upstream SPDK cannot
+//! write labels, and a replica has no meta lvol while it is being created; then only the cache has the record.
+//!
+//! *Invariants.*
+//! - A saved record is durable in the label or in the cache. A label that could not be written is written again until it succeeds.
+//! - After each opening of the disk the record is the one that [`restore::choose`] or [`restore::derive`] returns.
+//! - A record that this process did not create may have rolled back with its disk or its node, or may be on a copy of the disk.
+//!   The first engine is therefore checked against the membership record and the Replica object, both freshly read.
+//!
+//! *When things fail.* While the API server is unreachable, such a replica admits no new session.
+
+use mirror_core::RecordError;
+
+use super::owner::Owner;
+use super::{Promotion, restore};
+use crate::disk::ReadyDisk;
+use crate::error::{AgentError, blocking};
+use crate::state::{self, ReplicaRecord, meta_lvol_name};
+
+impl Owner {
+    /// Reads the cached record.
+    pub(super) async fn load(&mut self) {
+        let (folder, name) = (self.context.folder.clone(), self.name.clone());
+        let cached = blocking(move || state::cached_replica(&folder, &name)).await.ok().flatten();
+        self.record = cached.map(|record| ReplicaRecord { disk: self.disk.clone(), ..record });
+    }
+
+    /// Brings the record in line with the disk, once per opening, and writes a label that is missing.
+    pub(super) async fn restore(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
+        if self.restored != Some(disk.opening) {
+            let found = self.read_record(disk).await?;
+            self.restored = Some(disk.opening);
+            match found {
+                found if found == self.record => {}
+                Some(record) => {
+                    tracing::info!(replica = %self.name, disk = %self.disk, from_label = record.labeled, "restored from its disk");
+                    if let Err(error) = self.cache(record.clone()).await {
+                        tracing::warn!(replica = %self.name, %error, "cannot cache the replica record");
+                    }
+                    self.record = Some(record);
+                }
+                None => {
+                    tracing::warn!(replica = %self.name, disk = %self.disk, "the disk does not hold the cached replica");
+                    super::export::unmake(&disk.plane, &self.name).await?;
+                    self.forget().await;
+                }
+            }
+        }
+        if let Some(record) = self.record.clone().filter(|_| self.lacks_label()) {
+            self.save(record).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_record(&self, disk: &ReadyDisk) -> Result<Option<ReplicaRecord>, AgentError> {
+        let client = &disk.plane.client;
+        let lvols = client.lvols_of(&disk.store).await?;
+        let meta_name = meta_lvol_name(&self.name);
+        let label = match lvols.iter().find(|lvol| lvol.name == meta_name).filter(|_| disk.plane.has_labels()) {
+            Some(meta) => client.addax_lvol_get_label(&meta.uuid).await?,
+            None => String::new(),
+        };
+        let label = Some(label).filter(|text| !text.is_empty());
+        let label = label.and_then(|text| state::parse_record(&self.name, text.as_bytes()));
+        let cached = self.record.as_ref().filter(|record| record.lvstore == disk.store);
+        let mut record = match restore::choose(cached, label.as_ref(), &lvols) {
+            Some(record) => record.clone(),
+            None => match restore::derive(disk, &self.name, label.as_ref().or(cached), &lvols).await? {
+                Some(record) => record,
+                None => return Ok(None),
+            },
+        };
+        restore::merge(&mut record, cached, &lvols);
+        (record.disk, record.lvstore) = (self.disk.clone(), disk.store);
+        restore::describe_unknown_snapshots(disk, &mut record, &lvols).await?;
+        Ok(Some(record))
+    }
+
+    /// Whether the label is behind the record, although it could be written.
+    pub(super) fn lacks_label(&self) -> bool {
+        let lacks = |record: &ReplicaRecord| !record.labeled && record.meta_lvol().is_some() && !record.deleted;
+        self.record.as_ref().is_some_and(lacks) && self.require_disk().is_ok_and(|disk| disk.plane.has_labels())
+    }
+
+    /// Makes a record durable. After a failure the disk is read again, because it may hold either version.
+    pub(super) async fn save(&mut self, mut record: ReplicaRecord) -> Result<(), AgentError> {
+        // Whether the replica runs or waits for its deletion is the business of this node, not of the disk.
+        let is_local_change = self.record.as_ref().is_some_and(|old| {
+            old.labeled && *old == ReplicaRecord { running: old.running, deleted: old.deleted, ..record.clone() }
+        });
+        if !is_local_change {
+            record.sequence = self.record.as_ref().map_or(0, |old| old.sequence).saturating_add(1);
+            record.labeled = self.write_label(&record).await;
+        }
+        match self.cache(record.clone()).await {
+            Ok(()) => {}
+            Err(error) if record.labeled && !record.deleted => {
+                tracing::warn!(replica = %self.name, %error, "cannot cache the replica record");
+            }
+            Err(error) => {
+                self.restored = None;
+                return Err(error);
+            }
+        }
+        self.record = Some(record);
+        Ok(())
+    }
+
+    /// Returns whether the label was written.
+    async fn write_label(&self, record: &ReplicaRecord) -> bool {
+        let disk = self.require_disk().ok().filter(|disk| disk.plane.has_labels());
+        let Some((disk, meta)) = disk.zip(record.meta_lvol()) else { return false };
+        let label = ReplicaRecord { labeled: true, ..record.clone() }.to_json();
+        let written = disk.plane.client.addax_lvol_set_label(&meta, &label).await;
+        written
+            .inspect_err(|error| tracing::warn!(replica = %self.name, %error, "cannot write the replica label"))
+            .is_ok()
+    }
+
+    async fn cache(&self, record: ReplicaRecord) -> Result<(), AgentError> {
+        let folder = self.context.folder.clone();
+        Ok(blocking(move || state::cache_replica(&folder, &record)).await??)
+    }
+
+    /// Drops the record. A cached record that cannot be removed does no harm: the next agent compares it with the disk.
+    pub(super) async fn forget(&mut self) {
+        self.record = None;
+        let (folder, name) = (self.context.folder.clone(), self.name.clone());
+        if let Ok(Err(error)) = blocking(move || state::remove_replica(&folder, &name)).await {
+            tracing::warn!(replica = %self.name, %error, "cannot remove the cached replica record");
+        }
+    }
+
+    /// Rejects an engine that the membership record has superseded, and any engine if the Replica object names another disk.
+    /// Returns whether there was a membership record to check against; during a recovery there may be none.
+    pub(super) async fn check_membership(&self, promotion: &Promotion) -> Result<bool, AgentError> {
+        let (name, arbiter) = (&self.name, &self.context.arbiter);
+        let (record, placement) = tokio::join!(arbiter.read(&promotion.volume), arbiter.placement(name));
+        match (record, placement) {
+            (Err(RecordError::Unavailable), _) | (_, Err(RecordError::Unavailable)) => {
+                Err(AgentError::Unavailable(format!(
+                    "replica '{name}' admits no engine until its agent has read the membership record, and the API server does not respond"
+                )))
+            }
+            (_, Ok((node, disk))) if (&node, &disk) != (&self.context.node, &self.disk) => {
+                Err(AgentError::Forbidden(format!(
+                    "replica '{name}' belongs on disk {node}/{disk}; disk {}/{} holds a duplicate of it, which is not used",
+                    self.context.node, self.disk
+                )))
+            }
+            (Err(RecordError::NotFound), _) => Ok(false),
+            (Ok(record), _) => {
+                let (epoch, instance) = (record.epoch.0, record.engine_instance.as_str());
+                if promotion.epoch > epoch || (promotion.epoch == epoch && promotion.instance == instance) {
+                    return Ok(true);
+                }
+                Err(AgentError::Superseded(format!(
+                    "the membership record of replica '{name}' is at epoch {epoch} of engine '{instance}'; epoch {} of '{}' is too old",
+                    promotion.epoch, promotion.instance
+                )))
+            }
+        }
+    }
+}

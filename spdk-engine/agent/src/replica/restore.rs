@@ -1,0 +1,207 @@
+//! Recognizing replicas among the lvols of a disk, and deciding which record describes them (rule 25).
+//!
+//! A replica is recognized by its meta lvol, `<volume>-r-<suffix>-meta`. Its record is, in order of preference, the label, the
+//! cached record, or one that is derived from the names of its lvols. The last two serve replicas on upstream SPDK, and replicas
+//! that were written before there were labels.
+//!
+//! *Invariants.* Nothing here changes the disk. A record that the lvols show to be outdated is never used, because the owner would
+//! recreate or delete lvols by it. The promoted epoch never falls below the cached one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use addax_api::description::{SnapshotDescription, VolumeDescription};
+use addax_api::name;
+use uuid::Uuid;
+
+use crate::disk::{CLUSTER_BYTES, ReadyDisk};
+use crate::error::AgentError;
+use crate::rpc::{Kin, Lvol};
+use crate::state::{
+    META_SUFFIX, MetaArea, ReplicaRecord, ReplicaSource, SpareHead, head_of_lvol, lvol_prefixes, meta_lvol_name,
+    snapshot_of_lvol,
+};
+
+/// The names of the replicas that have a meta lvol among these lvols.
+pub(super) fn replica_names(lvols: &[Lvol]) -> BTreeSet<String> {
+    let names: BTreeSet<&str> = lvols.iter().map(|lvol| lvol.name.as_str()).collect();
+    // The meta lvol of a replica with a very long name is named by a hash, so data lvols are candidates too.
+    let candidates = names.iter().map(|name| name.strip_suffix(META_SUFFIX).unwrap_or(name));
+    let is_replica =
+        |name: &&str| name::volume_of_replica(name).is_some() && names.contains(meta_lvol_name(name).as_str());
+    candidates.filter(is_replica).map(str::to_owned).collect()
+}
+
+/// Whether an lvol is the data, the meta area, a head or a snapshot of a replica.
+pub(super) fn belongs_to(replica: &str) -> impl Fn(&str) -> bool {
+    let (meta, prefixes) = (meta_lvol_name(replica), lvol_prefixes(replica));
+    move |lvol| lvol == replica || lvol == meta || prefixes.iter().any(|prefix| lvol.starts_with(prefix))
+}
+
+/// The lvols that the replica may serve, with the name of each head. The original one comes first.
+fn heads<'a>(replica: &str, lvols: &'a [Lvol]) -> BTreeMap<String, &'a Lvol> {
+    let head = |lvol: &'a Lvol| match lvol.name == replica {
+        true => Some((String::new(), lvol)),
+        false => Some((head_of_lvol(replica, &lvol.name)?.to_string(), lvol)),
+    };
+    lvols.iter().filter_map(head).collect()
+}
+
+/// Whether the lvols show that the replica has changed since the record was written, or that the disk does not hold it.
+fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol]) -> bool {
+    let find = |name: &str| lvols.iter().find(|lvol| lvol.name == name);
+    let is_written = |lvol: Option<&Lvol>| lvol.is_some_and(|lvol| lvol.num_allocated_clusters > 0);
+    let meta = find(&meta_lvol_name(&record.replica));
+    if record.lvol.is_none() {
+        return meta.is_some();
+    }
+    let began_empty = record.source.is_none() && record.foreign.is_none();
+    let was_used = is_written(meta) || (meta.is_some() && began_empty && is_written(find(record.data_name())));
+    let is_unknown = |head: &&Lvol| {
+        let spare = record.heads.iter().find(|spare| spare.lvol_name == head.name);
+        let was_served = |spare: &SpareHead| !spare.left && !record.head_unconfirmed && is_written(Some(head));
+        head.name != record.data_name() && spare.is_none_or(was_served)
+    };
+    let is_own = belongs_to(&record.replica);
+    (record.is_fresh() && was_used)
+        || (meta.is_some() && heads(&record.replica, lvols).values().any(is_unknown))
+        || !lvols.iter().any(|lvol| is_own(&lvol.name))
+}
+
+/// The record that describes the lvols; `None` if neither does.
+///
+/// The label wins over a newer cached record that was also written as a label, because the disk has then been restored from an
+/// older image. It loses to one that never reached the disk.
+pub(super) fn choose<'a>(
+    cached: Option<&'a ReplicaRecord>,
+    label: Option<&'a ReplicaRecord>,
+    lvols: &[Lvol],
+) -> Option<&'a ReplicaRecord> {
+    let age = |record: &ReplicaRecord| (record.promoted_epoch, record.sequence);
+    let is_ahead = |cached: &&ReplicaRecord| !cached.labeled && label.is_none_or(|label| age(cached) > age(label));
+    [cached.filter(is_ahead), label, cached].into_iter().flatten().find(|record| !is_outdated(record, lvols))
+}
+
+/// Adds to a restored record what only this node knows, and drops what the lvols contradict.
+pub(super) fn merge(record: &mut ReplicaRecord, cached: Option<&ReplicaRecord>, lvols: &[Lvol]) {
+    // A replica that is found may still have a session, so it runs until a manager stops it.
+    (record.running, record.deleted) = cached.map_or((true, false), |cached| (cached.running, cached.deleted));
+    if let Some(cached) = cached.filter(|cached| cached.promoted_epoch > record.promoted_epoch) {
+        record.promoted_epoch = cached.promoted_epoch;
+        record.promoted_instance.clone_from(&cached.promoted_instance);
+        record.lineage.clone_from(&cached.lineage);
+        record.labeled = false;
+    }
+    record.part.take_if(|part| lvols.iter().all(|lvol| lvol.uuid != part.lvol));
+}
+
+/// Derives a record from the lvols alone, keeping the identity of an `outdated` one. Returns `None` if they are not a replica.
+pub(super) async fn derive(
+    disk: &ReadyDisk,
+    replica: &str,
+    outdated: Option<&ReplicaRecord>,
+    lvols: &[Lvol],
+) -> Result<Option<ReplicaRecord>, AgentError> {
+    let meta_name = meta_lvol_name(replica);
+    let meta = lvols.iter().find(|lvol| lvol.name == meta_name);
+    let mut heads = heads(replica, lvols);
+    let (Some(volume), Some(meta), Some((head, data))) = (name::volume_of_replica(replica), meta, heads.pop_first())
+    else {
+        return Ok(None);
+    };
+    let is_own = belongs_to(replica);
+    let mut root = disk.plane.client.kin_of(&data.uuid.to_string()).await?;
+    let size = root.size / CLUSTER_BYTES * CLUSTER_BYTES;
+    while let Some(parent) = root.base_snapshot.as_ref().filter(|parent| is_own(parent)) {
+        root = disk.plane.client.kin_of(&disk.lvol_alias(parent)).await?;
+    }
+    let source = root.base_snapshot.and_then(|base| {
+        let of = |replica: String| Some(ReplicaSource { snapshot: snapshot_of_lvol(&replica, &base)?, replica });
+        replica_names(lvols).into_iter().find_map(of)
+    });
+    let mut description = VolumeDescription::parse(outdated.map_or("", |old| &old.description));
+    if let Some(ReplicaSource { replica, snapshot }) = source.clone().filter(|_| description.sources.is_empty()) {
+        description.sources.push(addax_api::replica::ReplicaSource { replica, snapshot: snapshot.to_string() });
+    }
+    let spare = |(head, lvol): (String, &Lvol)| SpareHead {
+        head,
+        lvol: Some(lvol.uuid),
+        lvol_name: lvol.name.clone(),
+        epoch: 0,
+        left: false,
+    };
+    let was_used = lvols.iter().any(|lvol| is_own(&lvol.name) && (lvol.num_allocated_clusters > 0 || lvol.is_snapshot));
+    Ok(Some(ReplicaRecord {
+        replica: replica.to_owned(),
+        volume: volume.to_owned(),
+        size,
+        lvol: Some(data.uuid),
+        lvol_name: Some(data.name.clone()).filter(|name| name != replica),
+        source,
+        meta: Some(MetaArea { lvol: Some(meta.uuid) }),
+        uuid: outdated.map_or_else(Uuid::new_v4, |old| old.uuid),
+        promoted_epoch: outdated.map_or(0, |old| old.promoted_epoch).max(was_used.into()),
+        // The lvols do not show which snapshot a revert began with, and a head without one cannot be recorded.
+        head_of: head.clone(),
+        head,
+        heads: heads.into_iter().map(spare).collect(),
+        head_unconfirmed: true,
+        description: description.to_json(),
+        sequence: outdated.map_or(0, |old| old.sequence),
+        ..ReplicaRecord::default()
+    }))
+}
+
+/// Adds the snapshot lvols that the volume description does not mention to it, so that adoption finds them.
+pub(super) async fn describe_unknown_snapshots(
+    disk: &ReadyDisk,
+    record: &mut ReplicaRecord,
+    lvols: &[Lvol],
+) -> Result<(), AgentError> {
+    let snapshots = lvols.iter().filter(|lvol| lvol.is_snapshot);
+    let own: Vec<_> =
+        snapshots.filter_map(|lvol| Some((snapshot_of_lvol(&record.replica, &lvol.name)?, lvol))).collect();
+    let mut description = VolumeDescription::parse(&record.description);
+    let data = record.lvol.filter(|data| lvols.iter().any(|lvol| lvol.uuid == *data));
+    let Some(data) = data.filter(|_| own.iter().any(|(id, _)| !description.snapshots.contains_key(&id.to_string())))
+    else {
+        return Ok(());
+    };
+    let mut tree = SnapshotTree::new();
+    for (id, lvol) in own {
+        tree.insert(lvol.name.clone(), (id, disk.plane.client.kin_of(&lvol.uuid.to_string()).await?));
+    }
+    let newest = disk.plane.client.kin_of(&data.to_string()).await?.base_snapshot;
+    describe_tree(&mut description, &tree, newest.as_deref(), record);
+    (record.description, record.labeled) = (description.to_json(), false);
+    Ok(())
+}
+
+/// Snapshot lvols by name, each with the UUID of its snapshot.
+pub(super) type SnapshotTree = BTreeMap<String, (Uuid, Kin)>;
+
+/// Adds an entry for each snapshot of `tree` that has none. `newest` is the parent of the record's head.
+pub(super) fn describe_tree(
+    description: &mut VolumeDescription,
+    tree: &SnapshotTree,
+    newest: Option<&str>,
+    record: &ReplicaRecord,
+) {
+    let parent = |name: &str| tree.get(name)?.1.base_snapshot.as_deref().filter(|parent| tree.contains_key(*parent));
+    let under_head: BTreeSet<&str> = std::iter::successors(newest, |name| parent(name)).collect();
+    let mut names: Vec<&str> = tree.keys().map(String::as_str).collect();
+    names.sort_by_cached_key(|name| std::iter::successors(Some(*name), |name| parent(name)).count());
+    let mut tree_version = description.snapshots.values().map(|known| known.tree_version).max().unwrap_or(0);
+    for name in names {
+        let (id, kin) = &tree[name];
+        // Parents follow from heads. A snapshot on a side branch gets a head of its own, which begins at its parent.
+        let (head, head_of) = match under_head.contains(name) {
+            true => (record.head.clone(), record.head_of.clone()),
+            false => (id.to_string(), parent(name).map(|parent| tree[parent].0.to_string()).unwrap_or_default()),
+        };
+        description.snapshots.entry(id.to_string()).or_insert_with(|| {
+            tree_version += 1;
+            let size = i64::try_from(kin.size.next_multiple_of(CLUSTER_BYTES)).unwrap_or(i64::MAX);
+            SnapshotDescription { tree_version, head, head_of, size, ..SnapshotDescription::default() }
+        });
+    }
+}

@@ -1,0 +1,247 @@
+//! Replicas whose agent has lost, damaged or outdated state, or whose disk has moved (rule 25).
+
+use std::fs;
+
+use addax_api::description::VolumeDescription;
+
+use super::*;
+use crate::state::head_lvol_name;
+
+const R: &str = "v-r-1";
+
+impl Node {
+    /// Replaces the agent after `change` was applied to its state directory, and declares the disk as a manager would.
+    async fn restart(&mut self, arbiter: &MemoryArbiter, change: impl FnOnce(&Path)) {
+        let uuid = self.hub.disk("d").unwrap().uuid;
+        self.shutdown.cancel();
+        tokio::task::yield_now().await;
+        change(self.dir.path());
+        (self.hub, self.shutdown) = (Hub::default(), CancellationToken::new());
+        let plane = self.status.subscribe();
+        (self.disks, self.replicas) = open_with(self.dir.path(), plane, &self.hub, &self.shutdown, arbiter).await;
+        self.declare("d", "disk", &uuid).await.unwrap();
+    }
+
+    /// Replaces the data plane, as a reboot does.
+    async fn reboot(&mut self) {
+        let stock = self.plane.state.lock().unwrap().stock;
+        self.shutdown.cancel();
+        self.plane.kill();
+        self.plane = FakePlane::serve(self.dir.path(), stock, self.fabric.clone());
+        self.status = watch::channel(connect(&self.plane).await).0;
+    }
+
+    async fn declare(&self, disk: &str, file: &str, uuid: &str) -> Result<pb::Disk, AgentError> {
+        let (kind, path) = (pb::DiskKind::File.into(), self.dir.path().join(file).display().to_string());
+        let (name, uuid) = (disk.to_owned(), uuid.to_owned());
+        self.disks.put(pb::PutDiskRequest { name, kind, path, uuid, ..Default::default() }).await
+    }
+
+    async fn until(&self, holds: impl Fn(Option<&pb::Replica>) -> bool) {
+        self.plane.wait_until("the replica is as expected", |_| holds(self.hub.replica(R).as_ref())).await;
+    }
+
+    async fn running(&self) -> pb::Replica {
+        self.until(|found| found.is_some_and(|replica| replica.state() == pb::State::Running)).await;
+        self.hub.replica(R).unwrap()
+    }
+
+    /// A replica that was promoted to epoch 3, was written to, and has one snapshot.
+    async fn used(stock: bool) -> (Self, Uuid) {
+        let node = node(stock).await;
+        node.replicas.start(request(true)).await.unwrap();
+        node.use_replica().await;
+        (node, Uuid::from_u128(7))
+    }
+
+    async fn use_replica(&self) {
+        self.replicas.promote(R, promotion(3, "e3")).await.unwrap();
+        self.with_store(|store| store.lvols.values_mut().for_each(|lvol| lvol.clusters = 1));
+        let snapshot = SnapshotRequest { snapshot: Uuid::from_u128(7), epoch: 3, instance: "e3".to_owned() };
+        self.replicas.snapshot(R, snapshot).await.unwrap();
+    }
+
+    fn move_file(&self, from: &str, to: &str) {
+        let [from, to] = [from, to].map(|name| self.dir.path().join(name));
+        fs::rename(&from, &to).unwrap();
+        let mut disks = self.fabric.disks.lock().unwrap();
+        let store = disks.remove(from.to_str().unwrap()).unwrap();
+        disks.insert(to.display().to_string(), store);
+    }
+}
+
+fn state_files(dir: &Path) -> Vec<PathBuf> {
+    let files = [dir.to_owned(), dir.join("replicas")].into_iter().flat_map(|dir| fs::read_dir(dir).unwrap());
+    let paths = files.map(|file| file.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|slot| slot == "a" || slot == "b")).collect()
+}
+
+fn lose_state(dir: &Path) {
+    state_files(dir).iter().for_each(|file| fs::remove_file(file).unwrap());
+    fs::remove_dir(dir.join("replicas")).unwrap();
+}
+
+fn at_head(epoch: u64, head: Uuid, of: Uuid) -> Promotion {
+    let head = Some(HeadWish { head: head.to_string(), of: of.to_string(), member: true });
+    Promotion { head, ..promotion(epoch, &format!("e{epoch}")) }
+}
+
+#[tokio::test]
+async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_state_files() {
+    let damages: [fn(&Path); 5] = [
+        |file| fs::remove_file(file).unwrap(),
+        |file| fs::write(file, "").unwrap(),
+        |file| fs::write(file, &fs::read(file).unwrap()[..90]).unwrap(),
+        |file| fs::write(file, fs::read_to_string(file).unwrap().replace(':', ";")).unwrap(),
+        |file| drop(fs::remove_file(file.with_extension("a"))),
+    ];
+    let (mut node, _) = Node::used(false).await;
+    let before =
+        node.replicas.set_description(R, r#"{"snapshots":{"00000000-0000-0000-0000-000000000007":{}}}"#.into()).await;
+    assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
+    for damage in damages {
+        node.restart(&MemoryArbiter::default(), |dir| state_files(dir).iter().for_each(|file| damage(file))).await;
+        let after = pb::Replica { allocated_bytes: 0, ..node.running().await };
+        assert_eq!(after, pb::Replica { allocated_bytes: 0, ..before.clone().unwrap() });
+        assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions.len(), 1, "the session was ended");
+    }
+}
+
+#[tokio::test]
+async fn rule_25_a_restored_replica_admits_no_engine_below_the_membership_record() {
+    for stock in [false, true] {
+        let (mut node, _) = Node::used(stock).await;
+        let arbiter = MemoryArbiter::default();
+        let record = superblock(R, 1, "l").record;
+        arbiter.put("v", Config { epoch: Epoch(5), engine_instance: EngineInstance::new("e5").unwrap(), ..record });
+        node.reboot().await;
+        node.restart(&arbiter, lose_state).await;
+        assert!(!node.running().await.fresh);
+        for (epoch, instance) in [(3, "e3"), (4, "e4"), (5, "other")] {
+            let error = node.replicas.promote(R, promotion(epoch, instance)).await.unwrap_err();
+            assert!(matches!(error, AgentError::Superseded(_)), "{error}");
+        }
+        arbiter.set_away(true);
+        assert!(matches!(node.replicas.promote(R, promotion(5, "e5")).await, Err(AgentError::Unavailable(_))));
+        arbiter.set_away(false);
+        arbiter.place(R, "other-node", "d");
+        let error = node.replicas.promote(R, promotion(5, "e5")).await.unwrap_err();
+        assert!(matches!(&error, AgentError::Forbidden(why) if why.contains("holds a duplicate")), "{error}");
+        assert!(hosts(&node.plane).is_empty());
+        arbiter.place(R, "n", "d");
+        node.replicas.promote(R, promotion(5, "e5")).await.unwrap();
+        // From now on the promoted epoch is current, so an engine can reconnect while the API server is down.
+        arbiter.set_away(true);
+        node.replicas.promote(R, promotion(5, "e5")).await.unwrap();
+    }
+}
+
+/// The record of a replica that is being created would have its owner recreate the lvols.
+#[tokio::test]
+async fn rule_25_an_outdated_cache_never_deletes_or_hides_data() {
+    for stock in [false, true] {
+        let mut node = node(stock).await;
+        node.replicas.start(request(true)).await.unwrap();
+        let fresh = record_of(&node);
+        let no_meta = state::ReplicaRecord { meta: Some(Default::default()), labeled: false, ..fresh.clone() };
+        let unmade = state::ReplicaRecord { lvol: None, ..no_meta.clone() };
+        node.use_replica().await;
+        let (head, snapshot, unreverted) = (Uuid::new_v4(), Uuid::from_u128(7), record_of(&node));
+        let request = HeadRequest { head, snapshot, epoch: 3, instance: "e3".to_owned() };
+        node.replicas.prepare_head(R, request).await.unwrap();
+        let prepared = record_of(&node);
+        node.replicas.promote(R, at_head(4, head, snapshot)).await.unwrap();
+        node.with_store(|store| store.lvols.get_mut(&head_lvol_name(R, &head)).unwrap().clusters = 1);
+        let uuids =
+            |node: &Node| node.with_store(|store| store.lvols.values().map(|l| l.uuid.clone()).collect::<Vec<_>>());
+        let before = uuids(&node);
+        for (epoch, outdated) in (5..).zip([unmade, no_meta, fresh, unreverted, prepared]) {
+            let roll_back = |dir: &Path| state::cache_replica(&dir.join("replicas"), &outdated).unwrap();
+            node.restart(&MemoryArbiter::default(), roll_back).await;
+            assert!(!node.running().await.fresh, "{outdated:?}");
+            node.replicas.promote(R, at_head(epoch, head, snapshot)).await.unwrap();
+            assert_eq!(exported(&node)[0].1, head_lvol_name(R, &head), "{outdated:?}");
+            assert_eq!(uuids(&node), before, "{outdated:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn rule_25_a_disk_that_was_restored_keeps_its_own_state_but_not_its_epoch() {
+    let (mut node, snapshot) = Node::used(false).await;
+    let image = node.with_store(|store| store.clone());
+    let head = Uuid::new_v4();
+    node.replicas.prepare_head(R, HeadRequest { head, snapshot, epoch: 3, instance: "e3".to_owned() }).await.unwrap();
+    node.replicas.promote(R, at_head(4, head, snapshot)).await.unwrap();
+    node.reboot().await;
+    node.with_store(|store| *store = image);
+    node.restart(&MemoryArbiter::default(), |_| {}).await;
+    let restored = node.running().await;
+    assert_eq!((restored.head.as_str(), restored.promoted_epoch), ("", 4));
+    assert!(matches!(node.replicas.promote(R, at_head(5, head, snapshot)).await, Err(AgentError::Forbidden(_))));
+
+    // An image from before the replica was created does not hold it.
+    node.reboot().await;
+    node.with_store(|store| store.lvols.clear());
+    node.restart(&MemoryArbiter::default(), |_| {}).await;
+    node.plane.wait_until("forgotten", |_| !node.replicas.has(R)).await;
+    assert!(matches!(node.replicas.start(request(false)).await, Err(AgentError::NotFound { .. })));
+}
+
+#[tokio::test]
+async fn a_replica_without_a_label_gets_one_and_its_snapshots_are_described() {
+    for lost in [false, true] {
+        let (mut node, snapshot) = Node::used(false).await;
+        let old = state::ReplicaRecord { labeled: false, sequence: 0, ..record_of(&node) };
+        node.with_store(|store| store.lvols.values_mut().for_each(|lvol| lvol.label.clear()));
+        let downgrade = |dir: &Path| match lost {
+            true => lose_state(dir),
+            false => state::cache_replica(&dir.join("replicas"), &old).unwrap(),
+        };
+        node.restart(&MemoryArbiter::default(), downgrade).await;
+        let found = node.running().await;
+        assert_eq!((found.volume.as_str(), found.size_bytes, found.fresh), ("v", 1 << 20, false));
+        assert!(VolumeDescription::parse(found.description()).snapshots.contains_key(&snapshot.to_string()));
+        assert_eq!(node.with_store(|store| store.lvols["v-r-1-meta"].label.clone()), record_of(&node).to_json());
+    }
+}
+
+#[tokio::test]
+async fn a_label_that_cannot_be_written_stops_nothing_and_is_written_later() {
+    let (node, _) = Node::used(false).await;
+    let failure = (-28, "No space left on device".to_owned());
+    node.plane.state.lock().unwrap().failing.insert("addax_lvol_set_label".to_owned(), failure);
+    node.replicas.promote(R, promotion(4, "e4")).await.unwrap();
+    node.plane.state.lock().unwrap().failing.clear();
+    let label = || node.with_store(|store| store.lvols["v-r-1-meta"].label.clone());
+    node.plane.wait_until("labeled", |_| label().contains("e4")).await;
+}
+
+#[tokio::test]
+async fn rule_25_replicas_follow_their_disk_to_another_path_and_another_name() {
+    let (mut node, _) = Node::used(false).await;
+    let uuid = node.hub.disk("d").unwrap().uuid;
+
+    // Another name of the open file changes nothing for the session; a copy of it is rejected.
+    assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
+    fs::hard_link(node.dir.path().join("disk"), node.dir.path().join("link")).unwrap();
+    node.declare("d", "link", &uuid).await.unwrap();
+    fs::copy(node.dir.path().join("disk"), node.dir.path().join("copy")).unwrap();
+    assert!(matches!(node.declare("d", "copy", &uuid).await, Err(AgentError::Forbidden(_))));
+    node.declare("d", "disk", &uuid).await.unwrap();
+    assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions.len(), 1);
+
+    node.reboot().await;
+    node.move_file("disk", "moved");
+    node.restart(&MemoryArbiter::default(), |_| {}).await;
+    node.declare("d", "moved", &uuid).await.unwrap();
+    assert_eq!(node.running().await.promoted_epoch, 3);
+
+    assert!(matches!(node.disks.remove("d").await, Err(AgentError::Forbidden(_))));
+    node.disks.release("d").await.unwrap();
+    node.until(|found| found.is_none()).await;
+    assert!(node.plane.state.lock().unwrap().subsystems.is_empty());
+    node.declare("e", "moved", &uuid).await.unwrap();
+    let found = node.running().await;
+    assert_eq!((found.disk.as_str(), found.promoted_epoch), ("e", 3));
+}
