@@ -599,6 +599,38 @@ pub struct VolumeConfig {
     /// What was recorded of the volume's snapshots.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshots: SnapshotTree,
+
+    /// The latest checkpoint that is confirmed durable on each in-sync replica, by replica name. A replica that is found behind
+    /// its entry was rolled back. Refreshed every 5 seconds while the volume is being written.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 20))]
+    pub checkpoints: BTreeMap<String, Checkpoint>,
+}
+
+/// A position in the history of a volume, which every replica stores in its superblock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct Checkpoint {
+    /// Epoch of the engine that wrote the checkpoint.
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub epoch: u64,
+    /// Number of the checkpoint within the epoch.
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub sequence: u64,
+}
+
+impl std::fmt::Display for Checkpoint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}.{}", self.epoch, self.sequence)
+    }
+}
+
+/// Evidence that a replica was restored to an earlier image.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Rollback {
+    /// The checkpoint in the replica's superblock; 0.0 if the superblock is missing.
+    pub found: Checkpoint,
+    /// The later checkpoint that had been confirmed on the replica.
+    pub confirmed: Checkpoint,
 }
 
 /// What the record says of a volume's snapshots. The snapshots themselves are objects of kind Snapshot.

@@ -393,6 +393,7 @@ impl VolumeBuilder {
             size: 1 << 20,
             clean: true,
             snapshots: Default::default(),
+            checkpoints: Default::default(),
         };
         self.0.status.get_or_insert_default().config = Some(config);
         self

@@ -299,6 +299,8 @@ impl FakePlane {
                 region_blocks: geometry.region_blocks(),
                 state: ReplicaState::Member,
                 instance,
+                checkpoint: Default::default(),
+                page_series: 0,
                 sequence: 1,
             };
             self.fabric.superblocks.lock().unwrap().insert(replica.to_owned(), superblock);

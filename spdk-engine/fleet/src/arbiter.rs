@@ -50,6 +50,14 @@ impl Arbiter {
         Ok(record)
     }
 
+    /// Merges an engine's checkpoints into the record, if the engine reaches the arbiter and still owns the record.
+    pub fn record_checkpoints(&self, site: &Site, from: usize, of: &Config) {
+        let mut record = self.record.borrow_mut();
+        if site.cable.joined(from, ARBITER) && record.engine_instance == of.engine_instance {
+            record.keep_checkpoints(of);
+        }
+    }
+
     /// Replaces the record if it is still the one expected.
     pub async fn swap(
         &self,
@@ -70,7 +78,9 @@ impl Arbiter {
         let current = self.record();
         let outcome = if current.version() == *expect {
             site.tell(|| format!("record: {next:?}"));
-            *self.record.borrow_mut() = next.clone();
+            let mut next = next.clone();
+            next.keep_checkpoints(&current);
+            *self.record.borrow_mut() = next;
             SwapOutcome::Committed
         } else {
             SwapOutcome::Refused { current }

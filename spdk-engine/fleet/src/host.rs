@@ -133,7 +133,10 @@ impl Hosts {
                 core.sleep(NANOS_PER_MS).await;
             }
             site.tell(|| "hosts begin anew: no copy was certain to hold what they were told".to_owned());
-            self.history.borrow_mut().restart();
+            if let Err(contradiction) = self.history.borrow().check() {
+                self.fail(contradiction.to_string());
+            }
+            self.history.borrow_mut().restart_after_power_loss(self.blocks);
             site.call(core, serving.machine, "addax_mirror_hosts_detached", json!({ "name": "v.v" })).await?;
         }
         // This machine's turn before; long over, unless engines follow one another fast.
@@ -218,8 +221,12 @@ impl Hosts {
                 self.write(core, chan, range).await;
             }
             _ => {
-                let status = awaited::run(core, chan, IoOp::Flush, (0, 0), Bufs::new()).await;
-                self.errors.set(self.errors.get() + u64::from(!status.is_success()));
+                let start = self.now();
+                if awaited::run(core, chan, IoOp::Flush, (0, 0), Bufs::new()).await.is_success() {
+                    self.history.borrow_mut().flushed(start);
+                } else {
+                    self.errors.set(self.errors.get() + 1);
+                }
             }
         }
     }
@@ -272,7 +279,9 @@ impl Hosts {
         let entry = self.path.borrow().as_ref().map(|(_, entry)| Arc::clone(entry)).ok_or("hosts have no path")?;
         let chan = entry.open(core).map_err(|e| e.to_string())?;
         for block in (0..self.blocks).step_by(BLOCKS_MAX as usize) {
-            self.read(core, &chan, block..block + BLOCKS_MAX).await;
+            if !self.read(core, &chan, block..block + BLOCKS_MAX).await {
+                self.fail(format!("block {block} cannot be read after the last fault"));
+            }
         }
         chan.close(core);
         match self.wrong.borrow().clone() {

@@ -3,10 +3,11 @@
 //! *Machines.* 0 is the arbiter's, 1 to 3 have a replica each and may serve the volume, 4 and 5 are the hosts'.
 //!
 //! *What is checked.* What hosts read has one order with what they wrote, whatever failed. When nothing fails any more, all
-//! replicas are in sync again within [`HEAL_NS`], the volume closes in order, and all disks hold the same, byte by byte.
+//! replicas are in sync again within [`HEAL_NS`], the volume closes in order, and all disks hold the same, byte by byte. No
+//! replica is reported as rolled back, and hosts are refused only when every in-sync replica has lost power.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use addax_engine::reactor::Core;
@@ -78,6 +79,8 @@ struct Run {
     wanted: Cell<usize>,
     moves: Cell<bool>,
     faults_over: Cell<bool>,
+    /// Machines that have lost power.
+    darkened: RefCell<BTreeSet<usize>>,
     outcome: Cell<Outcome>,
     end: RefCell<Option<Result<(), String>>>,
 }
@@ -95,6 +98,7 @@ fn record(trouble: impl Fn(mirror_core::ConfigError) -> String) -> Result<Config
         size_blocks: (MIB << 20) / BLOCK_BYTES as u64,
         clean: true,
         tree: Default::default(),
+        checkpoints: Default::default(),
     })
 }
 
@@ -129,6 +133,7 @@ pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, St
         wanted: Cell::new(1),
         moves: Cell::new(false),
         faults_over: Cell::new(false),
+        darkened: RefCell::default(),
         outcome: Cell::default(),
         end: RefCell::default(),
     });
@@ -195,6 +200,10 @@ impl Run {
 
     async fn serve(self: &Rc<Self>, serving: Serving) {
         self.count(|outcome| outcome.openings += 1);
+        let spared = serving.members.iter().find(|machine| !self.darkened.borrow().contains(machine));
+        if let Some(machine) = spared.filter(|_| serving.hosts_must_detach) {
+            self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} never lost power")));
+        }
         let (swaps, mends) = (Rc::clone(&self.volume), Rc::clone(&self.volume));
         let (for_swaps, for_mends) = (serving.clone(), serving.clone());
         self.core.spawn(async move { swaps.serve_swaps(for_swaps).await });
@@ -207,7 +216,8 @@ impl Run {
 
     async fn play(self: Rc<Self>, seed: u64) {
         let end = self.story(seed).await;
-        *self.end.borrow_mut() = Some(end);
+        let alarm = self.volume.false_alarm.borrow_mut().take();
+        self.end.borrow_mut().get_or_insert(end.and(alarm.map_or(Ok(()), Err)));
     }
 
     async fn story(self: &Rc<Self>, seed: u64) -> Result<(), String> {
@@ -247,6 +257,7 @@ impl Run {
         match fault {
             Fault::Kill(machine) | Fault::Darken(machine) => {
                 let order = if matches!(fault, Fault::Kill(_)) { Order::Kill } else { Order::Darken };
+                self.darkened.borrow_mut().extend(matches!(fault, Fault::Darken(_)).then_some(machine));
                 self.site.order(machine, order);
                 self.core.sleep(lasts).await;
                 self.site.order(machine, Order::Start);

@@ -18,8 +18,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
-    ConfigNumber, EngineInstance, LegId, MetaUnreadable, OpenAction, OpenInput, OpenParams, OpenWaits, Opener,
-    OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, VolumeId,
+    Config, ConfigNumber, EngineInstance, LegId, MetaUnreadable, OpenAction, OpenEvent, OpenInput, OpenParams,
+    OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, VolumeId,
 };
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -45,6 +45,8 @@ pub struct Serving {
     run: u64,
     /// Hosts that were there before must have left first.
     pub hosts_must_detach: bool,
+    /// The machines of the in-sync replicas with which it opened.
+    pub members: Vec<usize>,
 }
 
 /// The agents' part in the volume; see the module.
@@ -56,16 +58,31 @@ pub struct Volume {
     openings: Cell<u64>,
     /// The run of each replica's engine when it was promoted.
     runs: RefCell<BTreeMap<usize, u64>>,
+    /// A rollback that an opener or a mirror has reported; no disk is ever restored here.
+    pub false_alarm: RefCell<Option<String>>,
 }
 
 fn words(error: &CallError) -> String {
     format!("{error:?}")
 }
 
+fn parse(record: &Value) -> Result<Config, String> {
+    let json: ConfigJson = serde_json::from_value(record.clone()).map_err(|e| e.to_string())?;
+    json.parse(BLOCK_BYTES as u32).map_err(|e| e.to_string())
+}
+
 impl Volume {
     #[must_use]
     pub fn new(core: Core, site: Rc<Site>, arbiter: Arbiter, replicas: BTreeMap<usize, Replica>) -> Self {
-        Self { core, site, arbiter, replicas, openings: Cell::new(0), runs: RefCell::default() }
+        Self {
+            core,
+            site,
+            arbiter,
+            replicas,
+            openings: Cell::new(0),
+            runs: RefCell::default(),
+            false_alarm: RefCell::default(),
+        }
     }
 
     async fn call(&self, machine: usize, method: &str, params: Value) -> Result<Value, CallError> {
@@ -89,6 +106,7 @@ impl Volume {
             instance,
             run,
             hosts_must_detach: params.hosts_must_detach,
+            members: params.config.in_sync.iter().filter_map(|replica| machine_of(replica.as_str())).collect(),
         };
         self.create(&serving, &params).await.map_err(|e| words(&e))?;
         self.site.tell(|| format!("{} serves: {:?}", serving.instance, params.config));
@@ -117,6 +135,7 @@ impl Volume {
             local: [ReplicaId::new(&name(machine)).map_err(text)?].into(),
             dead_engines: Default::default(),
             in_vain: None,
+            previous: None,
             options: Options::default(),
             waits: OpenWaits::default(),
         });
@@ -160,6 +179,9 @@ impl Volume {
                         }));
                     }
                     OpenAction::WakeAt { at } => wake_at = at,
+                    OpenAction::Event(OpenEvent::RolledBack(rollback)) => {
+                        self.false_alarm.replace(Some(format!("{instance} reports a rollback: {rollback}")));
+                    }
                     OpenAction::Event(event) => self.site.tell(|| format!("{instance}: {event:?}")),
                     OpenAction::Ready(params) => return Ok(*params),
                     OpenAction::Failed { reason } => return Err(reason.to_string()),
@@ -240,6 +262,9 @@ impl Volume {
         }
         let list = self.call(serving.machine, "addax_mirror_get", json!({ "name": MIRROR })).await.ok()?;
         let mirror = list.get(0).cloned()?;
+        if mirror["rollbacks"].as_object().is_some_and(|found| !found.is_empty()) {
+            self.false_alarm.replace(Some(format!("{} reports a rollback: {}", serving.instance, mirror["rollbacks"])));
+        }
         let ours = mirror["config"]["engine_instance"] == json!(serving.instance);
         (ours && mirror["state"] != json!("stopped")).then_some(mirror)
     }
@@ -262,10 +287,6 @@ impl Volume {
     }
 
     async fn swap(&self, serving: &Serving, mirror: &Value, pending: &Value) -> Result<(), String> {
-        let parse = |value: &Value| {
-            let json: ConfigJson = serde_json::from_value(value.clone()).map_err(|e| e.to_string())?;
-            json.parse(BLOCK_BYTES as u32).map_err(|e| e.to_string())
-        };
         let (now, next) = (parse(&mirror["config"])?, parse(&pending["next"])?);
         let mut expect = now.version();
         if let Some(number) = pending["expect_config_number"].as_u64() {
@@ -286,9 +307,12 @@ impl Volume {
         answered.map(drop).map_err(|e| words(&e))
     }
 
-    /// Brings replicas back, as long as the engine serves.
+    /// Brings replicas back and records checkpoints, as long as the engine serves.
     pub async fn mend(&self, serving: Serving) {
         while let Some(mirror) = self.state(&serving).await {
+            if let Ok(record) = parse(&mirror["config"]) {
+                self.arbiter.record_checkpoints(&self.site, serving.machine, &record);
+            }
             for (there, replica) in &self.replicas {
                 let leg =
                     mirror["legs"].as_array().into_iter().flatten().find(|leg| leg["replica"] == name(*there).as_str());

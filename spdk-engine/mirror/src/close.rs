@@ -1,4 +1,4 @@
-//! Closing in order: drain, flush every member, clear the bits, tell the superblocks, then the record.
+//! Closing cleanly: drain, write a checkpoint, flush every member, clear the bits, tell the superblocks, then the record.
 //!
 //! ```text
 //! Running ─▶ Draining ─▶ ClosingFlush ─▶ ClosingMeta ─▶ ClosingSwap ─▶ Closed
@@ -24,10 +24,12 @@ impl Core {
             && self.copies.is_idle()
             && self.repairs.is_idle()
             && self.regions.is_idle()
+            && !self.regions.delays_close
             && self.marks.is_idle()
             && self.scrub.is_still()
             && self.pages_are_saved()
             && self.barrier.is_none()
+            && self.cover_writes()
         {
             self.life = Life::ClosingFlush { sent: LegMask::EMPTY, done: LegMask::EMPTY };
         }

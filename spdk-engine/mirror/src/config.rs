@@ -1,8 +1,8 @@
 //! The configuration record of a volume: what the arbiter keeps and every swap changes.
 //!
 //! *What it is.* Plain values: lineage, epoch, engine instance, configuration number `k`, in-sync set `S`,
-//! rebuilding set `R`, `minInSync`, size, the version of the snapshot tree, and whether the last engine closed cleanly. No
-//! behaviour beyond checks.
+//! rebuilding set `R`, `minInSync`, size, the version of the snapshot tree, whether the last engine closed cleanly, and
+//! the confirmed checkpoints. No behaviour beyond checks.
 //!
 //! *Invariants.* `S` is never empty; `S` and `R` are disjoint; `k` rises with every change of `S` or `R` (rule 8);
 //! the epoch never falls, nor does the tree's version; a record is replaced only by compare-and-swap on its [`ConfigVersion`].
@@ -13,6 +13,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
+
+use crate::rollback::{Checkpoints, merge_checkpoints};
 
 /// Longest accepted name in bytes: a DNS label, so that names fit object names and NQNs.
 pub const NAME_BYTES_MAX: usize = 63;
@@ -237,7 +239,7 @@ pub struct LastSnapshot {
     pub replicas: BTreeSet<ReplicaId>,
 }
 
-/// What a compare-and-swap compares: two records with the same version are the same record.
+/// What a compare-and-swap compares: two records with the same version differ at most in their checkpoints.
 ///
 /// An arbiter that compares by `resourceVersion` reads the object, checks that its record has the expected
 /// version, and writes with that object's `resourceVersion`.
@@ -278,6 +280,9 @@ pub struct Config {
     pub clean: bool,
     /// The volume's snapshots.
     pub tree: Tree,
+    /// The checkpoint that is confirmed durable on each in-sync replica (rule 24). Entries rise without a change of the
+    /// version, so a membership store applies [`Self::keep_checkpoints`] to every record that it writes.
+    pub checkpoints: Checkpoints,
 }
 
 impl Config {
@@ -290,6 +295,15 @@ impl Config {
             engine_instance: self.engine_instance.clone(),
             config_number: self.config_number,
             clean: self.clean,
+        }
+    }
+
+    /// Raises the checkpoints of the in-sync replicas to those in `other`, unless that is of another lineage, and drops those of
+    /// all other replicas.
+    pub fn keep_checkpoints(&mut self, other: &Config) {
+        self.checkpoints.retain(|replica, _| self.in_sync.contains(replica));
+        if other.lineage == self.lineage {
+            merge_checkpoints(&mut self.checkpoints, &other.checkpoints, |replica| self.in_sync.contains(replica));
         }
     }
 

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 
+use crate::checkpoint::Checkpointer;
 use crate::config::{Epoch, ReplicaId, VolumeId};
 use crate::events::{
     Action, DropReason, Event, ExpandError, HostError, Input, IoId, LegError, LegId, Nanos, Op, Payload, RevertError,
@@ -20,7 +21,7 @@ use crate::gate::Gate;
 use crate::host::HostOps;
 use crate::lease::Lease;
 use crate::legmeta::MetaState;
-use crate::legs::{IoEntry, IoIds, IoTable, LegMask, Legs, Owner, Role};
+use crate::legs::{IoEntry, IoIds, IoTable, LegMask, Legs, MetaPart, Owner, Role};
 use crate::marks::Marks;
 use crate::open::{CoreError, check_bounds, open_legs, open_wib};
 use crate::overlap::{LockKey, LockKind, RangeLocks};
@@ -91,6 +92,9 @@ pub struct Core {
     /// Epoch of the last engine before this one that may have served.
     pub(crate) served: Option<Epoch>,
     pub(crate) marks: Marks,
+    pub(crate) checkpoints: Checkpointer,
+    /// A rolled-back replica had to stay in `S`: writes wait until it is rebuilt (rule 24).
+    pub(crate) writes_wait: bool,
     pub(crate) regions: Regions,
     pub(crate) pages: Pages,
     pub(crate) scrub: Scrub,
@@ -156,11 +160,14 @@ impl Core {
         let regions = wib.as_ref().map_or(0, |w| w.geometry.regions());
         let unit = wib.as_ref().map_or(u64::from(options.copy_window_blocks), |w| w.geometry.region_blocks());
         let capacity = options.max_inflight as usize + options.copy_queue_depth as usize * 2 + 1;
+        let writes_wait = wib.is_some() && legs.iter().any(|l| l.rolled_back && l.changed);
         let mut core = Self {
             volume: params.volume,
             block_size: params.block_size,
             num_blocks: params.num_blocks,
             options,
+            checkpoints: Checkpointer::new(&params.config),
+            writes_wait,
             gate: Gate::new(params.config),
             legs,
             io: IoTable::default(),
@@ -275,6 +282,7 @@ impl Core {
                     self.scrub.end();
                     self.life = Life::Draining;
                     self.retry_full_meta();
+                    self.checkpoints.wanted = true;
                 }
             }
             Input::CopyLimit { bytes_per_s } => self.pace.set_limit(bytes_per_s),
@@ -352,11 +360,13 @@ impl Core {
     fn pump_bits(&mut self, out: &mut Vec<Action>) {
         if self.wib.is_some() {
             self.retry_meta();
+            self.retry_verifications(out);
             self.pump_pages(out);
             self.pump_regions(out);
             self.pump_marks();
             self.pump_clear(out);
             self.pump_marks(); // Room that was made is used by the same meta write.
+            self.arm_checkpoint();
         }
         self.pump_meta(out);
         self.pump_space(out);
@@ -459,8 +469,9 @@ impl Core {
             Owner::Probe => self.probe_done(id, result),
             Owner::ExpandFlush => self.expand_flush_done(id, result, out),
             Owner::SnapshotFlush => self.snapshot_flush_done(id, result, out),
-            Owner::ClearFlush => self.clear_flush_done(id, result),
+            Owner::ClearFlush { round } => self.clear_flush_done(round, id, result),
             Owner::Region { slot } => self.region_io_done(slot, id, result, out),
+            Owner::Meta(MetaPart::Verify) => self.verification_done(id, result, out),
             Owner::Meta(part) => self.meta_io_done(id, part, result, out),
             Owner::PageRead { region } => self.page_read(id, region, result),
             Owner::PageWrite { region } => self.page_written(id, region, result, out),

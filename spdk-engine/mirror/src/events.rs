@@ -17,6 +17,8 @@
 //!   names it is done, which may be after `HostDone` if a leg was dropped meanwhile.
 //! - Every [`Action::Swap`] gets exactly one [`Input::SwapAnswer`], within the runner's own deadline
 //!   ([`SwapOutcome::Unknown`] when it passed).
+//! - After [`Event::Checkpointed`] the runner merges the checkpoints of [`crate::Core::record`] into the membership record, and
+//!   retries until that succeeds. When the core has ended, the runner does the same or passes them to the next opener (rule 24).
 //! - The time given with an input is read from the clock after the inputs before it had arrived. An engine that was
 //!   stopped in between must not answer a read by a time from before the stop (rule 16).
 //! - A meta write is durable when it is answered (force unit access, or a flush after it). `MetaIo` is answered as
@@ -35,6 +37,7 @@ use std::sync::Arc;
 
 use crate::config::{Config, ConfigVersion, Head, HeadId, ReplicaId, SnapshotId, TreeVersion};
 use crate::meta::MetaError;
+use crate::rollback::Rollback;
 
 /// A point in time in nanoseconds of a clock that never goes back and that runs on while the machine is suspended
 /// (rule 16). Only differences count.
@@ -202,6 +205,8 @@ pub enum DropReason {
     Unusable(LegError),
     /// Its disk lost acknowledged writes that were not flushed (rule 1).
     CacheLost,
+    /// It was restored to an earlier image (rule 24).
+    RolledBack,
     /// Its meta area cannot be read or written.
     MetaFailed(LegError),
     /// Copying to it failed.
@@ -400,6 +405,11 @@ pub enum StopReason {
         /// Which.
         leg: LegId,
     },
+    /// An in-sync replica that cannot leave was rolled back (rule 24). The volume is to be opened again.
+    RolledBack {
+        /// The replica's leg.
+        leg: LegId,
+    },
     /// The last member could not flush while closing; the record does not say "clean".
     CloseFailed {
         /// Which.
@@ -420,7 +430,7 @@ pub enum RotOutcome {
     Undecided,
 }
 
-/// What happened, for logs, metrics and conditions. Nothing depends on it.
+/// What happened, for logs, metrics and conditions. Only [`Event::Checkpointed`] requires an action of the runner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// A leg's connection is lost; the grace window runs.
@@ -476,6 +486,16 @@ pub enum Event {
         lba: u64,
         /// Count.
         blocks: u32,
+    },
+    /// Checkpoints were confirmed that the membership record may lack.
+    Checkpointed,
+    /// A replica that reconnected, or that is to be rebuilt, is behind its confirmed checkpoint (rule 24).
+    RolledBack {
+        /// The evidence.
+        rollback: Rollback,
+        /// Its machine has rebooted since its superblock was written. On a replica that ignores flushes, this explains the
+        /// finding without a rollback (rule 28).
+        rebooted: bool,
     },
     /// The record changed.
     ConfigChanged {

@@ -9,7 +9,7 @@
 //! ```
 //! The layout of the meta areas follows from the size. It changes when the swap is committed: from then on they count as
 //! unread, and are read and written anew as when a volume is opened; nothing is acknowledged before all members carry the
-//! record in the new layout. As everything was flushed, no bit is needed for what was before.
+//! record in the new layout. As everything was flushed and is covered by a checkpoint (rule 24), no bit is needed for what was before.
 //!
 //! *Invariants.*
 //! - The record gets the size only when every member of its `S` has room for it.
@@ -97,6 +97,8 @@ impl Core {
                 let until = self.now.saturating_add(hold_ns.min(self.options.snapshot_hold_max_ns));
                 let (stage, waiting) = (Stage::Draining, VecDeque::new());
                 self.expansion = Some(Expansion { num_blocks, geometry, stage, until, waiting });
+                // An image from before the devices were expanded must be behind the checkpoint that the record gets.
+                self.checkpoints.wanted = true;
                 if self.bends_published() {
                     out.push(Action::ExpandDone { num_blocks, result: Ok(()) });
                 }
@@ -168,7 +170,8 @@ impl Core {
         }
         let changes = |slot: u32| self.host.get(slot).is_some_and(|o| o.op != Op::Read && o.stage != HostStage::Held);
         let drained = !(0..self.host.slots()).any(changes);
-        if drained && self.repairs.is_idle() && self.regions.is_idle() && self.gate.pending.is_none() {
+        let idle = self.repairs.is_idle() && self.regions.is_idle() && self.inherited_left() == 0;
+        if drained && idle && self.gate.pending.is_none() && self.cover_writes() {
             self.set_expansion(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
         }
     }

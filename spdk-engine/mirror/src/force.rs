@@ -13,6 +13,9 @@
 //! what they hold. When some can be reached, but fewer than `min_in_sync` asks for, one of these has to be the named one: it
 //! has every acknowledged write, and nothing is lost.
 //!
+//! A replica that was rolled back (rule 24) does not have every acknowledged write, although the record calls it in sync. It can be
+//! named when no other in-sync replica can be reached.
+//!
 //! *When things fail.* [`ForceRefusal`] names the replica, what was found of it, and what is allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +31,8 @@ pub enum Found {
         promoted: Epoch,
         /// Its superblock says that a copy to it was under way: what it holds is a mixture.
         incomplete: bool,
+        /// It is behind its checkpoint in the record.
+        rolled_back: bool,
     },
     /// It can be reached, and was never used.
     Fresh,
@@ -128,10 +133,13 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
         Some(Found::Used { promoted, .. }) => *promoted,
     };
     let is_reachable = |member: &&ReplicaId| matches!(replicas.get(*member), Some(Found::Used { .. }));
-    let reachable: BTreeSet<&ReplicaId> = record.in_sync.iter().filter(is_reachable).collect();
+    let is_current =
+        |member: &&ReplicaId| matches!(replicas.get(*member), Some(Found::Used { rolled_back: false, .. }));
+    let reachable: BTreeSet<&ReplicaId> = record.in_sync.iter().filter(is_current).collect();
     let needed = record.members_min().min(record.in_sync.len());
     if let Some(member) = reachable.first().copied() {
-        if reachable.len() >= needed {
+        // With one good replica the opener rebuilds those that were rolled back.
+        if record.in_sync.iter().filter(is_reachable).count() >= needed {
             return Err(ForceRefusal::NotNeeded(member.clone()));
         }
         if !reachable.contains(chosen) {
@@ -154,15 +162,16 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
         min_in_sync: record.min_in_sync,
         size_blocks: record.size_blocks,
         clean: false,
-        tree: tree_of(evidence),
+        tree: tree_of(evidence, reachable.contains(chosen)),
+        checkpoints: Default::default(),
     };
     Ok(Forced { config, discarded, lossless: reachable.contains(chosen) })
 }
 
 /// A member changes over to the record's head, which it has prepared. Any other replica has the head that it has.
-fn tree_of(evidence: &ForceEvidence) -> Tree {
-    let ForceEvidence { record, chosen, held, .. } = evidence;
-    if record.in_sync.contains(chosen) || *held == record.tree.head {
+fn tree_of(evidence: &ForceEvidence, in_sync: bool) -> Tree {
+    let ForceEvidence { record, held, .. } = evidence;
+    if in_sync || *held == record.tree.head {
         return record.tree.clone();
     }
     Tree { version: record.tree.version.next(), head: held.clone(), last: record.tree.last.clone() }
@@ -182,7 +191,7 @@ mod tests {
         names.iter().map(|name| id(name)).collect()
     }
 
-    const USED: Found = Found::Used { promoted: Epoch(7), incomplete: false };
+    const USED: Found = Found::Used { promoted: Epoch(7), incomplete: false, rolled_back: false };
 
     fn evidence(members: &[&str], min: u32, found: &[(&str, Found)], chosen: &str) -> ForceEvidence {
         let record = Config {
@@ -196,6 +205,7 @@ mod tests {
             size_blocks: 256,
             clean: true,
             tree: Default::default(),
+            checkpoints: Default::default(),
         };
         ForceEvidence {
             record,
@@ -232,7 +242,7 @@ mod tests {
         assert_eq!(refuse(&["a"], 1, &[("a", lost), ("c", Found::Fresh)], "c"), ForceRefusal::NeverUsed(id("c")));
         assert_eq!(refuse(&["a"], 1, &[("a", lost), ("c", lost)], "c"), ForceRefusal::Unreachable(id("c")));
         assert_eq!(refuse(&["a"], 1, &[("a", lost), ("c", Found::Gone)], "c"), ForceRefusal::Gone(id("c")));
-        let mixed = Found::Used { promoted: Epoch(7), incomplete: true };
+        let mixed = Found::Used { promoted: Epoch(7), incomplete: true, rolled_back: false };
         assert_eq!(refuse(&["a"], 1, &[("a", lost), ("c", mixed)], "c"), ForceRefusal::Incomplete(id("c")));
         let unknown = refuse(&["a"], 1, &[("a", lost), ("c", USED)], "x").to_string();
         assert!(unknown.contains("replica is x") && unknown.contains("a, c"), "{unknown}");
@@ -247,9 +257,26 @@ mod tests {
         assert_eq!((forced.config.in_sync, forced.discarded), (ids(&["a"]), ids(&["b"])));
     }
 
+    #[test]
+    fn rule_24_a_rolled_back_replica_can_be_forced_only_when_no_good_one_is_reachable() {
+        let old = Found::Used { promoted: Epoch(7), incomplete: false, rolled_back: true };
+        for other in [old, Found::Unreachable] {
+            let forced = force_open(&evidence(&["a", "b"], 1, &[("a", old), ("b", other)], "a")).unwrap();
+            assert!(!forced.lossless && forced.config.checkpoints.is_empty());
+            assert_eq!((forced.config.in_sync, forced.discarded), (ids(&["a"]), ids(&["b"])));
+        }
+        for min in [1, 2] {
+            let refusal = force_open(&evidence(&["a", "b"], min, &[("a", old), ("b", USED)], "a")).unwrap_err();
+            assert_eq!(refusal, ForceRefusal::NotNeeded(id("b")));
+        }
+    }
+
     fn found() -> impl Strategy<Value = Found> {
-        let used = (0..20_u64, 0..4_u8)
-            .prop_map(|(promoted, odd)| Found::Used { promoted: Epoch(promoted), incomplete: odd == 0 });
+        let used = (0..20_u64, 0..4_u8).prop_map(|(promoted, odd)| Found::Used {
+            promoted: Epoch(promoted),
+            incomplete: odd == 0,
+            rolled_back: false,
+        });
         prop_oneof![3 => used, 1 => Just(Found::Fresh), 1 => Just(Found::Gone), 2 => Just(Found::Unreachable)]
     }
 

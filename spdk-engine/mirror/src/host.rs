@@ -284,6 +284,11 @@ impl Core {
         if !op.sent.is_empty() {
             return;
         }
+        if self.must_park(op.op, op.lba, op.blocks) {
+            // Its regions have come to need a resync since it started.
+            self.host.set_stage(slot, Stage::Waiting);
+            return self.ready.push_back(LockOwner::Host(slot));
+        }
         self.want_pages(op.lba, op.blocks);
         if let Some(leg) = self.legs.choose_source(self.options.prefer_local, op.failed) {
             if let Some(live) = self.host.get_mut(slot) {

@@ -35,6 +35,8 @@ use crate::meta::{
     encode_bits, newest_superblock,
 };
 use crate::pages::Room;
+use crate::reconnect::Found;
+use crate::rollback::Checkpoint;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -64,10 +66,11 @@ pub(crate) struct LegMeta {
     pub(crate) stamps: LegStamps,
     /// For pages of checksums. Once found it is there as long as the leg, so that none is left behind that is old.
     pub(crate) room: Room,
-    /// The instance that its superblock named when it was read.
-    instance: String,
     /// Set from a write that failed for lack of space until all writes have succeeded: when they are tried again.
     full: Option<Nanos>,
+    pub(crate) found: Found,
+    /// The checkpoint in the superblock that is in flight.
+    checkpoint: Checkpoint,
 }
 
 impl LegMeta {
@@ -79,8 +82,9 @@ impl LegMeta {
             superblock: BlockCopy::default(),
             stamps: LegStamps::new(geometry),
             room: Room::Unasked,
-            instance: String::new(),
             full: None,
+            found: Found::default(),
+            checkpoint: Checkpoint::default(),
         }
     }
 
@@ -91,6 +95,11 @@ impl LegMeta {
 
     fn has_bits(&self) -> bool {
         self.blocks.iter().all(|b| b.durable > 0)
+    }
+
+    /// The series of its pages of checksums, once it is known whether its metadata is trusted.
+    pub(crate) fn page_series(&self) -> Option<u32> {
+        (self.stage == Stage::Ready && self.stamps.is_settled()).then_some(self.found.page_series)
     }
 
     pub(crate) fn broken_until(&self) -> Option<Nanos> {
@@ -117,7 +126,7 @@ impl LegMeta {
     }
 
     /// Nothing is known of what it holds.
-    fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         self.stage = Stage::Unread;
         self.superblock = BlockCopy::default();
         self.blocks.fill(BlockCopy::default());
@@ -130,7 +139,9 @@ impl LegMeta {
 pub(crate) struct MetaState {
     /// Version of what superblocks are to say.
     pub(crate) version: u64,
-    /// Every member that stays carries that version: acknowledgements may go.
+    /// The version with the latest record. Later ones differ only in their checkpoints.
+    required: u64,
+    /// Every member that stays carries the required version: acknowledgements may go.
     pub(crate) carried: bool,
     /// Something may have to be sent, or may have become ready.
     pub(crate) pump: bool,
@@ -152,6 +163,7 @@ impl MetaState {
     pub(crate) fn new((reverted, outdated): (bool, bool)) -> Self {
         Self {
             version: 1,
+            required: 1,
             carried: false,
             pump: true,
             closing: false,
@@ -168,11 +180,17 @@ impl MetaState {
         self.read.take()
     }
 
-    /// Superblocks have to say something new.
+    /// Superblocks have to say something new, and acknowledgements wait for that.
     pub(crate) fn outdate(&mut self) {
-        self.version += 1;
+        self.required = self.refresh();
         self.carried = false;
+    }
+
+    /// Superblocks are to be written again, but nothing waits for that. Returns their version.
+    pub(crate) fn refresh(&mut self) -> u64 {
+        self.version += 1;
         self.pump = true;
+        self.version
     }
 }
 
@@ -192,7 +210,7 @@ impl Core {
         if self.expansion_stills_meta() || !std::mem::take(&mut self.meta.pump) {
             return;
         }
-        self.pump_stamps();
+        self.pump_stamps(out);
         let wants = |l: &Leg| usable(l).is_some() && (l.role == Role::Member || l.is_mirrored_joiner());
         let mut encoded = None;
         for leg in self.legs.mask(|l| l.is_sendable() && wants(l)).iter() {
@@ -209,7 +227,7 @@ impl Core {
     /// Also a member whose meta area failed has to carry it: what is acknowledged without could be undone by an old copy
     /// of the record (rules 6 and 21).
     fn is_carried(&self) -> bool {
-        let version = self.meta.version;
+        let version = self.meta.required;
         let areas = self.legs.iter().filter(is_staying).filter_map(|l| l.meta.as_deref());
         areas.filter(|m| !self.skips_broken(m)).all(|m| m.superblock.durable >= version && self.carries_stamps(m))
     }
@@ -271,6 +289,11 @@ impl Core {
         })
     }
 
+    /// Whether these legs hold this version of the superblock, apart from those without a working meta area.
+    pub(crate) fn have_superblock(&self, legs: LegMask, version: u64) -> bool {
+        legs.iter().filter_map(|id| self.legs.get(id)).filter_map(usable).all(|m| m.superblock.durable >= version)
+    }
+
     /// Every leg that counts has had the bits once since it is here.
     pub(crate) fn bits_are_everywhere(&self) -> bool {
         let alone = self.expected.len() == 1;
@@ -281,6 +304,7 @@ impl Core {
     /// Rule 9: a joiner has bits, stamps and superblock; later ones wait for it, as its answer is expected.
     pub(crate) fn may_join(&self, leg: &Leg) -> bool {
         leg.meta.as_deref().is_none_or(|m| m.is_synced() && self.has_taken_over(m))
+            && self.have_required_checkpoint(LegMask::of(leg.id))
     }
 
     /// The regions in which members may differ now, live and inherited; `None` without meta areas. When the record
@@ -387,14 +411,17 @@ impl Core {
             return;
         }
         let sequence = meta.sequence + 1;
-        let block = match self.superblock(id, sequence).map(|s| s.encode()) {
-            None => return,
-            Some(Ok(block)) => block,
+        let Some(superblock) = self.superblock(id, sequence) else { return };
+        let block = match superblock.encode() {
+            Ok(block) => block,
             // It cannot say what it has to: as bad as one that cannot be written.
-            Some(Err(error)) => return self.meta_failed(id, LegError::Other, Some(error), out),
+            Err(error) => return self.meta_failed(id, LegError::Other, Some(error), out),
         };
         if let Some(meta) = self.meta_of(id) {
-            meta.superblock.sent = version;
+            (meta.superblock.sent, meta.checkpoint) = (version, superblock.checkpoint);
+        }
+        if injected!(self.options, Rule24ConfirmedWhenSent) {
+            self.confirm_checkpoint(id, superblock.checkpoint);
         }
         let op = MetaOp::Write { block: sequence % SUPERBLOCK_SLOTS, data: block.into() };
         self.send_meta(id, MetaPart::Superblock, op, out);
@@ -403,13 +430,16 @@ impl Core {
     /// What a leg's superblock is to say now.
     fn superblock(&self, id: LegId, sequence: u64) -> Option<Superblock> {
         let (leg, config, wib) = (self.legs.get(id)?, &self.gate.config, self.wib.as_ref()?);
-        let state = match config.in_sync.contains(&leg.replica) {
+        let found = &leg.meta.as_deref()?.found;
+        // A rolled-back replica that stays in `S` keeps its checkpoint until it is rebuilt, so that the next opener finds it too.
+        let behind = leg.rolled_back && leg.changed;
+        let state = match config.in_sync.contains(&leg.replica) && !behind {
             true if self.meta.closing => ReplicaState::ClosedClean,
             true => ReplicaState::Member,
             false => ReplicaState::Rebuilding,
         };
-        let named = leg.meta.as_deref().map(|m| m.instance.clone()).unwrap_or_default();
-        let mut record = Config { clean: state == ReplicaState::ClosedClean, ..config.clone() };
+        let checkpoints = self.checkpoints.confirmed.clone();
+        let mut record = Config { clean: state == ReplicaState::ClosedClean, checkpoints, ..config.clone() };
         // More replicas may wait to be rebuilt than there is room for; they are the least of it.
         while record.in_sync.len() + record.rebuilding.len() > LEGS_MAX && record.rebuilding.pop_last().is_some() {}
         Some(Superblock {
@@ -421,7 +451,9 @@ impl Core {
             state,
             // It names the instance only when it is certain to hold everything acknowledged (rule 1). Else what it named
             // before stays: a member that merely could not be asked when the volume was opened may yet prove unchanged.
-            instance: if self.hosts_must_detach || leg.changed { named } else { leg.instance.clone() },
+            instance: if self.hosts_must_detach || leg.changed { &found.instance } else { &leg.instance }.clone(),
+            checkpoint: if behind { found.checkpoint } else { self.checkpoints.current },
+            page_series: found.page_series,
             sequence,
         })
     }
@@ -458,8 +490,10 @@ impl Core {
         let read = self.meta.read.take();
         let joins = self.legs.get(id).is_some_and(|l| l.role != Role::Member);
         let versions = self.pretended_bits(joins);
-        if let (MetaPart::Read, Some(data)) = (part, &read) {
-            self.judge_meta(id, data);
+        if let (MetaPart::Read, Some(data), Ok(())) = (part, &read, result)
+            && !self.judge_meta(id, data, out)
+        {
+            return;
         }
         let Some(meta) = self.meta_of(id) else { return };
         let result = match (part, result) {
@@ -474,11 +508,17 @@ impl Core {
                 }
             }
             (MetaPart::Read, Err(_)) => meta.stage = Stage::Unread,
+            (MetaPart::Verify, _) => {}
             (MetaPart::Superblock, _) => {
                 let sent = std::mem::take(&mut meta.superblock.sent);
                 if result.is_ok() {
+                    let (first, checkpoint) = (meta.superblock.durable == 0, meta.checkpoint);
                     meta.superblock.durable = sent;
                     meta.sequence += 1;
+                    self.confirm_checkpoint(id, checkpoint);
+                    if first {
+                        self.request_report();
+                    }
                 }
             }
             (MetaPart::ReadStamps { first, count }, _) => self.stamps_read(id, (first, count), result.clone()),
@@ -500,16 +540,24 @@ impl Core {
         }
     }
 
-    /// What a leg's superblock and bits say.
-    fn judge_meta(&mut self, id: LegId, data: &[u8]) {
-        let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return };
-        let found = newest_superblock(data);
+    /// Takes what a leg's superblock and bits say. Returns false for a member that turns out to be rolled back.
+    fn judge_meta(&mut self, id: LegId, data: &[u8], out: &mut Vec<Action>) -> bool {
+        let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return true };
+        let own = self.own_superblock(id, data);
+        let found = Found::of(own.as_ref());
+        if !self.verify_member(id, &found, out) {
+            return false;
+        }
+        if let Some(own) = own.as_ref().filter(|_| self.legs.get(id).is_some_and(|l| l.role == Role::Member)) {
+            self.inherit_checkpoints(own);
+        }
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
         let bits = decode_bits(&geometry, data.get(slots..).unwrap_or_default()).0;
-        self.judge_stamps(id, found.as_ref(), bits);
+        self.judge_stamps(id, own.as_ref(), bits);
         if let Some(meta) = self.meta_of(id) {
-            (meta.sequence, meta.instance) = found.map_or((0, String::new()), |s| (s.sequence, s.instance));
+            (meta.sequence, meta.found) = (newest_superblock(data).map_or(0, |s| s.sequence), found);
         }
+        true
     }
 
     /// Rule 9 broken on purpose: a joiner's disk is taken to hold the bits already.

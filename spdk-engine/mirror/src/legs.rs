@@ -112,6 +112,12 @@ pub(crate) struct Leg {
     pub(crate) instance: String,
     /// May lack acknowledged writes (rule 1) until it was made equal.
     pub(crate) changed: bool,
+    /// The opener found it rolled back (rule 24), and it has not been rebuilt yet.
+    pub(crate) rolled_back: bool,
+    /// A session since it was last used has found that its cache may be lost (rule 1).
+    pub(crate) cache_lost: bool,
+    /// When to repeat a failed read of its superblock over a new session.
+    pub(crate) verify_at: Option<Nanos>,
     /// Does not tell hashes of its blocks.
     pub(crate) hashless: bool,
     /// May differ from the other members: is being made equal (strict mode); never a source.
@@ -148,6 +154,9 @@ impl Leg {
             eject: None,
             instance: String::new(),
             changed: false,
+            rolled_back: false,
+            cache_lost: false,
+            verify_at: None,
             hashless: false,
             unequal: false,
             reading: 0,
@@ -339,8 +348,10 @@ pub(crate) enum Owner {
     ExpandFlush,
     /// The flush before a snapshot.
     SnapshotFlush,
-    /// The flush before live bits clear.
-    ClearFlush,
+    /// The flush before a checkpoint, after which live bits clear.
+    ClearFlush {
+        round: u32,
+    },
     /// An inherited region that is being made equal.
     Region {
         slot: u32,
@@ -374,6 +385,8 @@ impl Owner {
 pub(crate) enum MetaPart {
     /// Reads superblock slots and bits.
     Read,
+    /// Reads the superblock slots over a new session.
+    Verify,
     /// Reads blocks of stamps.
     ReadStamps { first: u32, count: u32 },
     /// Writes blocks of stamps.

@@ -10,7 +10,7 @@
 //!
 //! *A joiner* holds the stamps of the time when it left. It *lacks* a region when its stamp is another one, or its own bit
 //! is set there, or the region is live or inherited here; all regions when its superblock is not of this volume, lineage and
-//! layout. Only those are copied. As long as it lacks a region its stamp there equals nobody's, on its disk, and that is so
+//! layout, or when its stamps are not trusted (see [`crate::reconnect`]). Only those are copied. As long as it lacks a region its stamp there equals nobody's, on its disk, and that is so
 //! *before* its bits are overwritten. When copied regions are flushed it takes over their stamps. So a rebuild that is
 //! interrupted, also by the death of the engine, goes on by comparing again.
 //!
@@ -122,6 +122,10 @@ impl LegStamps {
         self.blocks.get(block as usize).map_or(0, |b| b.durable)
     }
 
+    pub(crate) fn is_settled(&self) -> bool {
+        self.settled
+    }
+
     fn is_read(&self) -> bool {
         self.area == Area::Read
     }
@@ -161,7 +165,7 @@ impl Core {
     }
 
     /// Tells legs what changed, and settles those of which all is known.
-    pub(crate) fn pump_stamps(&mut self) {
+    pub(crate) fn pump_stamps(&mut self, out: &mut Vec<Action>) {
         if self.wib.as_ref().is_some_and(|w| !w.stamps.is_known()) {
             self.find_stamps();
         }
@@ -176,7 +180,7 @@ impl Core {
         if self.wib.as_ref().is_some_and(|w| w.stamps.is_known()) {
             let ready = |m: &LegMeta| m.stamps.is_read() && !m.stamps.settled;
             for leg in self.legs.mask(|l| !l.is_failed() && l.meta.as_deref().is_some_and(ready)).iter() {
-                self.settle_stamps(leg);
+                self.settle_stamps(leg, out);
             }
         }
     }
@@ -197,13 +201,11 @@ impl Core {
         }
     }
 
-    /// What the superblock says of the stamps beside it.
+    /// What the replica's own superblock says of the stamps beside it.
     pub(crate) fn judge_stamps(&mut self, id: LegId, found: Option<&Superblock>, bits: RegionBits) {
-        let (Some(leg), Some(wib)) = (self.legs.get(id), self.wib.as_ref()) else { return };
+        let Some(wib) = self.wib.as_ref() else { return };
         let own = |s: &&Superblock| {
-            s.volume == self.volume
-                && s.replica == leg.replica
-                && s.record.lineage == self.gate.config.lineage
+            s.record.lineage == self.gate.config.lineage
                 && s.record.size_blocks == self.num_blocks
                 && s.block_size == self.block_size
                 && s.region_blocks == wib.geometry.region_blocks()
@@ -340,12 +342,14 @@ impl Core {
     }
 
     /// Finds out what a leg is to be sent, and for a joiner what it lacks.
-    fn settle_stamps(&mut self, id: LegId) {
-        let joins = self.legs.get(id).is_some_and(|l| l.role != Role::Member);
-        let lacking = if joins { self.what_it_lacks(id) } else { RegionBits::default() };
+    fn settle_stamps(&mut self, id: LegId, out: &mut Vec<Action>) {
+        let joins = self.legs.get(id).is_some_and(|l| !matches!(l.role, Role::Member | Role::Admitted));
+        let trusted = !joins || self.trusts_generations(id, out);
+        let lacking = if joins { self.what_it_lacks(id, trusted) } else { RegionBits::default() };
         let pretends = joins && self.bends_takeover();
         let (Some(leg), Some(wib)) = (self.legs.get_mut(id), self.wib.as_ref()) else { return };
         let Some(meta) = leg.meta.as_deref_mut() else { return };
+        meta.found.page_series = meta.found.page_series.wrapping_add(u32::from(!trusted));
         let mine = &mut meta.stamps;
         let stamps = &wib.stamps;
         for block in 0..stamps.blocks() {
@@ -371,18 +375,19 @@ impl Core {
         mine.lacking = lacking.clone();
         mine.floor = stamps.clock();
         let known = mine.origin != Origin::Foreign;
+        self.rescan |= wib.sums.is_some(); // Pages of checksums wait for its series.
         if joins {
             self.copies.plan(id, lacking, known);
         }
     }
 
     /// The regions that have to be copied to a joiner.
-    fn what_it_lacks(&self, id: LegId) -> RegionBits {
+    fn what_it_lacks(&self, id: LegId, trusted: bool) -> RegionBits {
         let (Some(wib), Some(meta)) = (&self.wib, self.legs.get(id).and_then(|l| l.meta.as_deref())) else {
             return RegionBits::default();
         };
         let (regions, mine) = (wib.geometry.regions(), &meta.stamps);
-        if mine.origin == Origin::Foreign {
+        if !trusted || mine.origin == Origin::Foreign {
             return RegionBits::full(regions);
         }
         let mut lacking = wib.bits.clone();

@@ -32,6 +32,9 @@
 //! *A revert.* The runner has every member prepare the new head ─▶ members without it leave ─▶ swap: the record names it ─▶
 //! `Stopped`; the next opener promotes replicas to that head ([`revert`]).
 //!
+//! *A rollback.* Superblocks hold a checkpoint that advances while hosts write ([`checkpoint`]). A replica that is behind what was
+//! confirmed on it is never read and is rebuilt ([`rollback`]); it is checked at every open and every reconnection ([`reconnect`]).
+//!
 //! *Invariants.*
 //! 1. A host command gets exactly one `HostDone`.
 //! 2. A write is acknowledged only when every leg in `S` of the record *and* of any record that may yet be committed
@@ -58,6 +61,18 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![forbid(unsafe_code)]
 
+/// Whether the options select this injected bug. Always false without the feature.
+macro_rules! injected {
+    ($options:expr, $bug:ident) => {{
+        #[cfg(feature = "planted-bugs")]
+        let injected = $options.bug == Some($crate::PlantedBug::$bug);
+        #[cfg(not(feature = "planted-bugs"))]
+        let injected = false;
+        injected
+    }};
+}
+
+mod checkpoint;
 mod close;
 pub mod config;
 mod core;
@@ -85,10 +100,12 @@ mod params;
 mod quick;
 mod quiet;
 mod rebuild;
+mod reconnect;
 pub mod recover;
 mod regions;
 mod repair;
 mod revert;
+pub mod rollback;
 mod scrub;
 mod snapshot;
 mod space;
@@ -115,6 +132,7 @@ pub use crate::opener::{
 };
 pub use crate::params::{LegInit, MetaInit, OpenParams, Options};
 pub use crate::quick::{Answered, Sent};
+pub use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 pub use crate::scrub::{Found, ScrubStatus};
 pub use crate::status::{Healed, Rebuild, Status};
 pub use crate::sums::{SumOptions, checksum};
@@ -223,6 +241,22 @@ pub enum PlantedBug {
     Rule19PromotesAnyHead,
     /// Hosts are answered after a revert before every member carries it.
     Rule21ReadsBeforeCarried,
+    /// The opener does not check for rollbacks after a clean close.
+    Rule24CleanOpenUnchecked,
+    /// The opener ignores what the superblocks of peers list as confirmed.
+    Rule24PeersIgnored,
+    /// A replica that reconnects is used whatever its checkpoint is.
+    Rule24ReconnectUnchecked,
+    /// A replica that reconnects is assumed to hold the writes that no checkpoint covers.
+    Rule24ReconnectWithoutResync,
+    /// A checkpoint counts as confirmed as soon as its write is sent.
+    Rule24ConfirmedWhenSent,
+    /// Bits are cleared after a flush, without a checkpoint.
+    Rule24ClearedWithoutCheckpoint,
+    /// The region generations of every returning replica are trusted.
+    Rule24GenerationsTrusted,
+    /// A rebuild target joins under a checkpoint that it had before its rebuild ended.
+    Rule24JoinWithoutCheckpoint,
     /// A full replica leaves the in-sync set however few others took the write.
     Rule27LeavesTooFew,
     /// One full replica fails the write however many others took it.

@@ -13,8 +13,9 @@
 //! under it; one that waits for its range does not count yet, so the table always empties.
 //!
 //! *Clearing.* When live regions have been idle for a while, or the table is crowded, a *round* begins: the quiet
-//! regions are noted, every leg that counts is flushed, and the bits of those in which no write began meanwhile are
-//! cleared, with one meta write per leg.
+//! regions are noted, every leg that counts is flushed, a checkpoint is confirmed (see [`crate::checkpoint`]), and the bits of
+//! those in which no write began meanwhile are cleared, with one meta write per leg. A round also begins, perhaps without a
+//! region to clear, when a checkpoint is due.
 //!
 //! *Invariants.* Data of a write goes out only when the bits of all its regions are durable on every leg that an
 //! acknowledgement needs. One round at a time.
@@ -25,6 +26,7 @@
 
 use std::collections::VecDeque;
 
+use crate::checkpoint::Phase;
 use crate::core::{Core, Life};
 use crate::events::{Action, DropReason, LegError, LegId, Nanos, Op, Payload};
 use crate::host::Stage;
@@ -39,6 +41,12 @@ pub(crate) struct Marks {
     marked: Vec<u32>,
     /// Legs that the round's flush was sent to and those that are done; `None` without a round.
     round: Option<(LegMask, LegMask)>,
+    /// Counts the rounds: the flush of an abandoned one must not count for the next.
+    number: u32,
+    /// The round has regions to clear.
+    clears: bool,
+    /// The round's checkpoint, once it has begun.
+    checkpoint: Option<Phase>,
     /// When to look for idle regions.
     pub(crate) look_at: Option<Nanos>,
 }
@@ -58,6 +66,17 @@ impl Marks {
     pub(crate) fn is_quiet(&self) -> bool {
         self.round.is_none() && self.room.is_empty() && self.marked.is_empty()
     }
+
+    /// A round is in progress and has not advanced the checkpoint yet.
+    pub(crate) fn precedes_checkpoint(&self) -> bool {
+        self.round.is_some() && self.checkpoint.is_none()
+    }
+
+    /// Host I/O cannot take the fast path. A round without regions to clear does not prevent that: each of its completions
+    /// requests a full pass by itself.
+    pub(crate) fn needs_full_pass(&self) -> bool {
+        (self.round.is_some() && self.clears) || !self.room.is_empty() || !self.marked.is_empty()
+    }
 }
 
 impl Core {
@@ -65,9 +84,10 @@ impl Core {
     pub(crate) fn enter_regions(&mut self, slot: u32) -> bool {
         let Some(op) = self.host.get(slot).filter(|o| o.stage == Stage::Waiting && !o.marked) else { return true };
         let (op, lba, blocks, lock) = (op.op, op.lba, op.blocks, op.lock);
+        let parks = lock.is_some() && self.must_park(op, lba, blocks);
         let (Some(wib), Some(key)) = (self.wib.as_mut(), lock) else { return true };
         let range = wib.geometry.regions_of(lba, blocks);
-        let stage = if wib.touches_inherited(range) && !bends_read(&self.options, op) {
+        let stage = if parks {
             self.regions.want(wib.inherited_of(range));
             Stage::Parked
         } else if op == Op::Read {
@@ -83,6 +103,14 @@ impl Core {
         self.locks.hold(key, &mut self.granted);
         self.take_granted();
         false
+    }
+
+    /// Whether a command has to wait for a resync.
+    #[inline]
+    pub(crate) fn must_park(&self, op: Op, lba: u64, blocks: u32) -> bool {
+        let Some(wib) = self.wib.as_ref().filter(|w| w.inherited_left > 0) else { return false };
+        let dirty = wib.touches_inherited(wib.geometry.regions_of(lba, blocks));
+        if op == Op::Read { dirty && !injected!(self.options, Rule18ReadInherited) } else { dirty || self.writes_wait }
     }
 
     /// Its regions allow it: it goes on as soon as no copy is passing it.
@@ -106,11 +134,7 @@ impl Core {
     pub(crate) fn resume_parked(&mut self) {
         for slot in 0..self.host.slots() {
             let Some(op) = self.host.get(slot).filter(|o| o.stage == Stage::Parked) else { continue };
-            let equal = self.wib.as_ref().is_none_or(|w| {
-                let range = w.geometry.regions_of(op.lba, op.blocks);
-                !w.touches_inherited(range)
-            });
-            if equal {
+            if !self.must_park(op.op, op.lba, op.blocks) {
                 self.end_hold(slot);
             }
         }
@@ -160,33 +184,44 @@ impl Core {
         self.marks.marked = waiting;
     }
 
-    /// Starts a clearing round when it is time, and moves the one under way.
+    /// Starts a round when it is time, and moves the one under way.
     pub(crate) fn pump_clear(&mut self, out: &mut Vec<Action>) {
-        if self.marks.round.is_none() && self.expansion_stills_meta() {
-            return; // The new layout begins without a bit.
-        }
-        let fails = self.broken().next().is_some();
-        let Some(wib) = self.wib.as_mut() else { return };
         if self.marks.round.is_none() {
-            let due = self.marks.look_at.is_some_and(|at| at <= self.now);
-            let crowded = !self.marks.room.is_empty() || (self.regions.is_stalled() && wib.is_crowded());
-            // Before a close pages have to be written.
-            let closes = self.life == Life::Draining && self.host.is_empty() && wib.sums.is_some() && !fails;
-            if !(crowded || closes || (due && self.life == Life::Running)) {
-                return;
+            if self.expansion_stills_meta() {
+                return; // The new layout begins without a bit.
             }
-            let idle = self.options.clear_idle_ns;
-            if due {
-                let next = wib.oldest_idle(idle);
-                self.marks.look_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
-            }
-            let until = if closes { self.now } else { self.now.saturating_sub(idle) };
-            if wib.cool(until, crowded) == 0 {
+            // A close does not wait for a meta area that fails.
+            let may = self.life == Life::Running || (self.life == Life::Draining && self.broken().next().is_none());
+            let checkpoint = self.checkpoint_is_due(out) && may;
+            self.marks.clears = self.cool_regions();
+            if !(checkpoint || self.marks.clears) {
                 return;
             }
             self.marks.round = Some((LegMask::EMPTY, LegMask::EMPTY));
+            self.marks.number = self.marks.number.wrapping_add(1);
+            self.begin_checkpoint();
         }
         self.move_round(out);
+    }
+
+    /// Selects the regions whose bits are to be cleared now; false when there are none.
+    fn cool_regions(&mut self) -> bool {
+        let fails = self.broken().next().is_some();
+        let Some(wib) = self.wib.as_mut() else { return false };
+        let due = self.marks.look_at.is_some_and(|at| at <= self.now);
+        let crowded = !self.marks.room.is_empty() || (self.regions.is_stalled() && wib.is_crowded());
+        // Before a close pages have to be written.
+        let closes = self.life == Life::Draining && self.host.is_empty() && wib.sums.is_some() && !fails;
+        if !(crowded || closes || (due && self.life == Life::Running)) {
+            return false;
+        }
+        let idle = self.options.clear_idle_ns;
+        if due {
+            let next = wib.oldest_idle(idle);
+            self.marks.look_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
+        }
+        let until = if closes { self.now } else { self.now.saturating_sub(idle) };
+        wib.cool(until, crowded) > 0
     }
 
     fn move_round(&mut self, out: &mut Vec<Action>) {
@@ -195,25 +230,32 @@ impl Core {
         for leg in self.expected.without(sent.or(done)).iter().filter(|_| !skips) {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
-                self.send(leg, Owner::ClearFlush, Op::Flush, (0, 0), Payload::None, out);
+                self.send(leg, Owner::ClearFlush { round: self.marks.number }, Op::Flush, (0, 0), Payload::None, out);
             }
         }
         self.marks.round = Some((sent, done));
-        if !skips && !self.expected.without(done).is_empty() {
-            return;
-        }
-        // A region that clears must have its stamp everywhere: after a crash nothing else tells that it changed.
-        if !skips && !self.meta.carried {
-            return;
-        }
-        if self.life != Life::Running && self.broken().next().is_some() {
+        let flushed = skips || self.expected.without(done).is_empty();
+        if flushed && self.life != Life::Running && self.broken().next().is_some() {
             return self.give_up_round(); // A close does not wait for a meta area that fails.
         }
-        if !self.round_is_saved(out) {
+        // A region that clears must have its stamp everywhere: after a crash nothing else tells that it changed.
+        if !flushed || !(skips || self.meta.carried) {
+            self.marks.checkpoint = None; // Pages and checkpoint are repeated for the new leg, or under the new stamps.
+            return;
+        }
+        // Pages come first, so that a replica which has the checkpoint has them too.
+        if self.marks.checkpoint.is_none() && !self.round_is_saved(out) {
+            return;
+        }
+        if !(self.marks.clears && injected!(self.options, Rule24ClearedWithoutCheckpoint)) {
+            self.marks.checkpoint = self.step_checkpoint(self.marks.checkpoint);
+        }
+        if self.marks.checkpoint.is_some() {
             return;
         }
         self.marks.round = None;
-        if let Some(wib) = self.wib.as_mut() {
+        self.end_checkpoint(out);
+        if let Some(wib) = self.wib.as_mut().filter(|_| self.marks.clears) {
             wib.clear_cooled();
             let idle = self.options.clear_idle_ns;
             let next = wib.oldest_idle(idle);
@@ -224,8 +266,9 @@ impl Core {
     }
 
     /// No bit clears; regions stay live.
-    fn give_up_round(&mut self) {
-        self.marks.round = None;
+    pub(crate) fn give_up_round(&mut self) {
+        (self.marks.round, self.marks.checkpoint) = (None, None);
+        self.abandon_checkpoint();
         self.pages.outdate();
         if let Some(wib) = self.wib.as_mut() {
             wib.stop_cooling();
@@ -233,8 +276,9 @@ impl Core {
         self.rescan = true;
     }
 
-    pub(crate) fn clear_flush_done(&mut self, leg: LegId, result: Result<(), LegError>) {
-        let Some((sent, _)) = &mut self.marks.round else { return };
+    pub(crate) fn clear_flush_done(&mut self, round: u32, leg: LegId, result: Result<(), LegError>) {
+        self.meta.pump = true;
+        let Some((sent, _)) = self.marks.round.as_mut().filter(|_| round == self.marks.number) else { return };
         sent.remove(leg);
         let flushed = match result {
             Ok(()) => true,
@@ -265,14 +309,4 @@ impl Core {
             false
         }
     }
-}
-
-/// Rule 18 broken on purpose: reads do not care whether their region is equal.
-fn bends_read(options: &crate::Options, op: Op) -> bool {
-    #[cfg(feature = "planted-bugs")]
-    if options.bug == Some(crate::PlantedBug::Rule18ReadInherited) {
-        return op == Op::Read;
-    }
-    let _ = (options, op);
-    false
 }

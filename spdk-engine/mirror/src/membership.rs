@@ -49,6 +49,7 @@ impl Core {
 
     pub(crate) fn mark_lost(&mut self, now: Nanos, id: LegId, announced: bool, out: &mut Vec<Action>) {
         let Some(leg) = self.legs.get_mut(id) else { return };
+        leg.verify_at = None;
         if leg.is_up() {
             leg.link = Link::Lost { since: now, announced };
             self.rescan = true;
@@ -74,17 +75,29 @@ impl Core {
         // A runner that tells of the new session only: the old one's I/O is lost all the same.
         self.mark_lost(now, id, false, out);
         self.fail_inflight(id, out);
+        if let Some(leg) = self.legs.get_mut(id) {
+            leg.cache_lost |= cache_lost;
+        }
+        if !self.begin_verification(id, out) && self.resume_leg(id, out) {
+            self.restart_rebuild(id);
+            self.announce_back(id, out);
+        }
+    }
+
+    /// The leg's new session counts from now on. Returns whether the leg is used again.
+    pub(crate) fn resume_leg(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
         let asked = self.leave_is_asked(id);
         self.meta.pump = true;
-        let Some(leg) = self.legs.get_mut(id) else { return };
+        let Some(leg) = self.legs.get_mut(id) else { return false };
+        let cache_lost = std::mem::take(&mut leg.cache_lost);
         leg.link = Link::Up;
         leg.hashless = false; // Another program may serve it now.
         self.copies.forget_hashes(id);
-        let Some(leg) = self.legs.get_mut(id) else { return };
+        let Some(leg) = self.legs.get_mut(id) else { return false };
         if leg.eject == Some(DropReason::Lost) && !asked {
             // Its window was over but no swap could be sent for it: it is welcome again.
             leg.eject = None;
-            if leg.unequal {
+            if leg.unequal && !leg.changed {
                 self.copies.begin(id, true); // Its copy had ended with it.
             }
             // What it does not carry counts again (rule 6).
@@ -95,18 +108,34 @@ impl Core {
             // like that of a member (rules 9 and 22).
             leg.eject = Some(DropReason::Lost);
             self.update_expected();
-            return;
+            return false;
         } else if leg.is_failed() {
-            return; // Dropped already, or will be when the swap is committed.
+            return false; // Dropped already, or will be when the swap is committed.
         }
-        let Some(leg) = self.legs.get(id) else { return };
+        let Some(leg) = self.legs.get(id) else { return false };
         let lost = cache_lost && leg.has_unflushed() && !self.bends_cache();
         if lost && !self.eject_or_drop(id, DropReason::CacheLost) {
             self.stop(StopReason::CacheLost { leg: id }, out);
-            return;
+            return false;
         }
+        true
+    }
+
+    /// Makes a rebuild target that has reconnected start over from what its meta area says (see [`crate::reconnect`]).
+    fn restart_rebuild(&mut self, id: LegId) {
+        let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return };
+        let restarts = |l: &&mut Leg| l.is_mirrored_joiner() && l.meta.is_some() && l.eject.is_none();
+        let Some(leg) = self.legs.get_mut(id).filter(restarts) else { return };
+        (leg.role, leg.meta) = (Role::Announced, Some(Box::new(LegMeta::new(&geometry))));
+        self.end_copy(id);
+        self.advance_stamps();
+        self.forget_leg(id);
+    }
+
+    /// Sends a leg that is back what it has missed.
+    pub(crate) fn announce_back(&mut self, id: LegId, out: &mut Vec<Action>) {
         self.rescan = true;
-        self.refresh_grace(now);
+        self.refresh_grace(self.now);
         let replayed = self.replay(id, out);
         out.push(Action::Event(Event::LegBack { leg: id, replayed }));
     }
@@ -142,7 +171,7 @@ impl Core {
     }
 
     /// A swap is under way that removes this member, or the leg is no member.
-    fn leave_is_asked(&self, id: LegId) -> bool {
+    pub(crate) fn leave_is_asked(&self, id: LegId) -> bool {
         let Some(leg) = self.legs.get(id).filter(|l| l.role == Role::Member) else { return true };
         self.gate.pending.as_ref().is_some_and(|swap| !swap.next.in_sync.contains(&leg.replica))
     }
@@ -252,6 +281,11 @@ impl Core {
         self.may_leave().saturating_sub(self.leaving())
     }
 
+    /// Whether `S` may shrink by this member, and by all that are marked to leave.
+    pub(crate) fn has_room_to_leave(&self, leg: &Leg) -> bool {
+        self.leaving() + usize::from(leg.eject.is_none()) <= self.may_leave()
+    }
+
     /// One more member may be marked to leave.
     fn may_shrink(&self) -> bool {
         self.leaving() < self.may_leave()
@@ -315,6 +349,8 @@ impl Core {
             .chain(self.pace.waits)
             .chain(held)
             .chain(self.broken())
+            .chain(self.checkpoints.due)
+            .chain(self.verification_deadline())
             .filter(|at| *at > now)
             .min()
     }
@@ -327,6 +363,7 @@ impl Core {
             self.gate.retry(now)
         } else {
             self.plan_swap().map(|(next, reason)| {
+                let next = self.with_checkpoints(next);
                 let swap = self.gate.propose(next.clone(), reason);
                 (swap, next, reason)
             })
@@ -456,7 +493,12 @@ impl Core {
             self.abandoned.push(leg.replica.clone());
         }
         out.push(Action::LegDrop { leg: id, reason });
-        // Its number may be given to another leg: nothing may remember what this one did.
+        // Its number may be given to another leg.
+        self.forget_leg(id);
+    }
+
+    /// Forgets everything that a leg has completed.
+    fn forget_leg(&mut self, id: LegId) {
         self.host.forget_leg(id);
         self.copies.forget_leg(id);
         self.repairs.forget_leg(id);
@@ -517,7 +559,10 @@ impl Core {
         }
         self.update_expected();
         self.meta.outdate();
+        // Checkpoints that were reported while a join was pending did not include the new member.
+        let behind = reason == SwapReason::Join && self.record() != config;
         out.push(Action::Event(Event::ConfigChanged { config: Box::new(config) }));
+        out.extend(behind.then_some(Action::Event(Event::Checkpointed)));
         if reason == SwapReason::Snapshot {
             self.snapshot_recorded(out);
         }

@@ -119,8 +119,9 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
     if meta.inherited.len() != geometry.regions() {
         return Err(CoreError::Regions { given: meta.inherited.len(), regions: geometry.regions() });
     }
-    // Nobody knows where a member that lost its cache lacks something.
-    let changed = params.legs.iter().any(|leg| leg.changed);
+    // Any region may be missing on a member that lost its cache or was rolled back.
+    let changed =
+        params.legs.iter().any(|leg| leg.changed || (leg.rolled_back && params.config.in_sync.contains(&leg.replica)));
     let inherited = if changed { RegionBits::full(geometry.regions()) } else { meta.inherited };
     let mut wib = Wib::new(geometry, inherited, options.live_regions_max, params.config.epoch);
     wib.sums = open_sums(options, &params.volume, &params.config.lineage, &geometry);
@@ -167,7 +168,7 @@ pub(crate) fn known_instance(instance: &str) -> String {
 
 pub(crate) fn open_legs(params: &OpenParams, wib: Option<&Wib>) -> Result<Legs, CoreError> {
     let mut legs = Legs::new();
-    for LegInit { leg, replica, local, up, meta, instance, changed } in &params.legs {
+    for LegInit { leg, replica, local, up, meta, instance, changed, rolled_back } in &params.legs {
         let role = if params.config.in_sync.contains(replica) { Role::Member } else { Role::Announced };
         // The grace window of a leg that is not up begins with the first input, which brings the time.
         let link = if *up { Link::Up } else { Link::Lost { since: Nanos::MAX, announced: false } };
@@ -175,7 +176,8 @@ pub(crate) fn open_legs(params: &OpenParams, wib: Option<&Wib>) -> Result<Legs, 
         let mut fresh = Leg::new(*leg, replica.clone(), *local, role, link);
         fresh.instance = known_instance(instance);
         // Never read from until all regions are equal.
-        (fresh.changed, fresh.unequal) = (*changed, *changed);
+        let changed = *changed || (*rolled_back && role == Role::Member);
+        (fresh.changed, fresh.unequal, fresh.rolled_back) = (changed, changed, *rolled_back);
         // What an older engine wrote there may not be flushed yet.
         fresh.changes = u64::from(!params.flushed);
         fresh.meta = wib.filter(|_| *meta).map(|w| Box::new(LegMeta::new(&w.geometry)));

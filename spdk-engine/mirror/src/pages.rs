@@ -11,7 +11,8 @@
 //! ```
 //! So a page with the region's stamp is right wherever the bit is clear, and void where it is set: a crash needs no
 //! care. A page whose stamp is not the region's is void too: somebody wrote there who keeps no checksums, the volume
-//! was reverted, or a copy was taken over. That is why there is no other mark of validity. Regions that are not live
+//! was reverted, or a copy was taken over. The only other mark of validity is the replica's series (see [`crate::reconnect`]).
+//! Regions that are not live
 //! and whose page some member lacks, as it joined or as a scrub learned them, are written one by one.
 //!
 //! *Invariants.* At most one page of a region is in flight to a leg. A region that is written to while its page is on
@@ -27,7 +28,7 @@ use std::sync::Arc;
 use crate::core::{Core, Life};
 use crate::events::{Action, IoId, LegError, LegId, MetaOp, Op, Payload};
 use crate::legs::{IoEntry, Leg, LegMask, Owner, Role};
-use crate::meta::{PageId, RegionBits, Stamp, decode_page};
+use crate::meta::{PageId, RegionBits, Stamp, decode_page, page_in_series, page_series};
 use crate::sums::{Check, Sums};
 
 /// Pages that are read, and written, at a time.
@@ -111,6 +112,11 @@ impl Pages {
     pub(crate) fn outdate(&mut self) {
         self.round = None;
     }
+}
+
+/// The series of a leg on which pages can be read and written now.
+fn series_of(leg: &Leg) -> Option<u32> {
+    leg.meta.as_deref().filter(|m| leg.is_sendable() && m.room == Room::Yes)?.page_series()
 }
 
 impl Core {
@@ -325,8 +331,7 @@ impl Core {
             l.role == Role::Member && l.eject.is_none() && meta.is_some()
         };
         let waited_for = self.legs.mask(may_tell).without(load.tried);
-        let can = |l: &Leg| l.is_sendable() && l.meta.as_deref().is_some_and(|m| m.room == Room::Yes);
-        let ready = waited_for.and(self.legs.mask(can));
+        let ready = waited_for.and(self.legs.mask(|l| series_of(l).is_some()));
         let local = self.legs.mask(|l| l.local).and(ready);
         if inherited || waited_for.is_empty() {
             if let Some(table) = self.sums_mut() {
@@ -345,7 +350,8 @@ impl Core {
 
     /// A leg has answered with the page of a region.
     pub(crate) fn page_read(&mut self, leg: LegId, region: u32, result: Result<(), LegError>) {
-        let data = self.meta.take_read();
+        let series = self.legs.get(leg).and_then(series_of);
+        let data = self.meta.take_read().filter(|data| Some(page_series(data)) == series);
         let Some(at) = self.pages.loads.iter().position(|l| l.region == region && l.leg == Some(leg)) else { return };
         let load = &mut self.pages.loads[at];
         load.leg = None;
@@ -474,13 +480,12 @@ impl Core {
         let keeps = |l: &Leg| l.meta.as_deref().is_some_and(|m| m.room != Room::No);
         // Also who is on its way out: it may be welcome again, and must not come back with an older page.
         let need = self.expected.and(self.legs.mask(keeps));
-        let can = |l: &Leg| {
-            l.is_sendable() && l.meta.as_deref().is_some_and(|m| m.room == Room::Yes && m.broken_until().is_none())
-        };
-        for leg in need.without(save.done.or(save.sent)).and(self.legs.mask(can)).iter() {
-            let Some((_, data)) = &save.page else { break };
+        for leg in need.without(save.done.or(save.sent)).iter() {
+            let (Some((_, data)), Some(series)) = (&save.page, self.legs.get(leg).and_then(series_of)) else {
+                continue;
+            };
             save.sent.insert(leg);
-            let op = MetaOp::Write { block, data: Arc::clone(data) };
+            let op = MetaOp::Write { block, data: page_in_series(data, series).into() };
             self.send_page(leg, Owner::PageWrite { region }, op, out);
         }
         if save.sent.is_empty() && need.without(save.done).is_empty() {

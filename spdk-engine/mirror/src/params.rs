@@ -22,6 +22,8 @@ pub struct LegInit {
     pub instance: String,
     /// It may lack acknowledged writes (rule 1): no source until it was made equal.
     pub changed: bool,
+    /// It was rolled back (rule 24): its metadata is not trusted. If it is in sync, writes wait until it is rebuilt.
+    pub rolled_back: bool,
 }
 
 /// What is known of the regions when a volume with meta areas is opened.
@@ -73,6 +75,8 @@ pub struct Options {
     pub live_regions_max: u32,
     /// How long a live region stays so without writes.
     pub clear_idle_ns: Nanos,
+    /// Time between two checkpoints while hosts write (rule 24).
+    pub checkpoint_interval_ns: Nanos,
     /// Longest time that changes are held back for a snapshot.
     pub snapshot_hold_max_ns: Nanos,
     /// The rule this core breaks on purpose.
@@ -103,6 +107,8 @@ impl Default for Options {
             // 8 GiB in regions of 1 MiB: wide enough for random writes to stay hot, copied in the background in seconds.
             live_regions_max: 8192,
             clear_idle_ns: 5_000_000_000,
+            // Half of the 10 s for which a rollback may go unnoticed; the rest is for the flush and the membership store.
+            checkpoint_interval_ns: 5_000_000_000,
             // Shorter than the usual host waits for a command before it resets the path by itself.
             snapshot_hold_max_ns: 20_000_000_000,
             #[cfg(feature = "planted-bugs")]

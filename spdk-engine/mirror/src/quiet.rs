@@ -75,7 +75,7 @@ impl Core {
             || self.meta.pump
             || !self.ready.is_empty()
             || !self.repairs.is_idle()
-            || !self.marks.is_quiet()
+            || self.marks.needs_full_pass()
             || self.lease.wants_pump()
     }
 

@@ -23,7 +23,8 @@
 //! *Invariants.* A slot's buffer is used for one window at a time, and not again before the I/O on it is answered.
 //! Windows are read from members of `S` only. A job lives no longer than its leg; it does not survive the core.
 //!
-//! *When things fail.* Joiner lost: its windows wait until it is back or dropped. A read error on one member: the
+//! *When things fail.* Joiner lost: its windows wait until it is back or dropped; with a meta area it then starts over
+//! (see [`crate::reconnect`]). A read error on one member: the
 //! next one. On all: the rebuild ends and the joiner is dropped, the volume stays up. A write error: likewise.
 
 use std::sync::Arc;
@@ -625,6 +626,9 @@ impl Core {
                     leg.unequal = false;
                     if leg.role == Role::Flushing {
                         leg.role = Role::Admitted;
+                        if !injected!(self.options, Rule24JoinWithoutCheckpoint) {
+                            self.require_checkpoint();
+                        }
                     }
                 }
             }

@@ -18,6 +18,9 @@
 //! were fenced at less, and acknowledge writes that the rebuilt record's other members never get. It says nothing about who knows more; what counts is the epoch in the superblocks. A record that
 //! is kept is raised to it, though, as no replica lets an engine in whose epoch is not above.
 //!
+//! *Rolled-back replicas* (rule 24) are left to the opener: the record that results lists every confirmed checkpoint that was found
+//! ([`with_checkpoints`]). Only a replica that was rolled back to an earlier lineage is excluded here, as one without data.
+//!
 //! *Invariants.* A volume is never initialised here: replicas without data are no proof that there was none. A rebuilt
 //! record has a new lineage, a `k` above all that were seen and an epoch that no replica is above, a raised one another
 //! epoch and author, so whatever engine or request is left of the time before finds another record and stops.
@@ -29,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::{Config, ConfigNumber, EngineInstance, Epoch, Lineage, ReplicaId, Tree};
 use crate::meta::Superblock;
+use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
 
 /// How often engines may have raised the epoch in a record that was lost without a replica that knows it: more than one that
 /// tries to open a volume whose replicas are all away does in hours. Stamps have room for 65 536 such steps.
@@ -47,13 +51,19 @@ pub struct ReplicaKnows {
     pub record: Config,
     /// Epoch it was promoted to: at least that of the record.
     pub promoted: Epoch,
+    /// The checkpoint in its superblock.
+    pub checkpoint: Checkpoint,
 }
 
 impl ReplicaKnows {
     /// By a superblock, and the epoch that the replica itself keeps as promoted.
     #[must_use]
     pub fn of(superblock: &Superblock, promoted: Epoch) -> Self {
-        Self { record: superblock.record.clone(), promoted: superblock.record.epoch.max(promoted) }
+        Self {
+            record: superblock.record.clone(),
+            promoted: superblock.record.epoch.max(promoted),
+            checkpoint: superblock.checkpoint,
+        }
     }
 }
 
@@ -127,7 +137,7 @@ pub fn recover(evidence: &Evidence) -> Recovery {
     if !unread.is_empty() {
         return Recovery::Wait(unread);
     }
-    let known: Vec<(&ReplicaId, &ReplicaKnows)> = evidence
+    let all: Vec<(&ReplicaId, &ReplicaKnows)> = evidence
         .replicas
         .iter()
         .filter_map(|(replica, report)| match report {
@@ -135,10 +145,29 @@ pub fn recover(evidence: &Evidence) -> Recovery {
             Report::Unread | Report::Empty => None,
         })
         .collect();
+    let predates_lineage = |(replica, knows): &(&ReplicaId, &ReplicaKnows)| {
+        let mut later = all.iter().filter(|(_, peer)| peer.record.lineage != knows.record.lineage);
+        later.any(|(_, peer)| Rollback::detect(replica, knows.checkpoint, &peer.record.checkpoints).is_some())
+    };
+    let known: Vec<_> = all.iter().copied().filter(|entry| !predates_lineage(entry)).collect();
     match newest(&known) {
         Ok((_, newest)) => judge(evidence, &known, &newest.record),
         Err(reason) => Recovery::Ask(reason),
     }
+}
+
+/// Adds to `record` what the replicas and the arbiter's record list as confirmed on its in-sync replicas in `lineage`.
+#[must_use]
+pub fn with_checkpoints(mut record: Config, lineage: &Lineage, evidence: &Evidence) -> Config {
+    let read = evidence.replicas.values().filter_map(|report| match report {
+        Report::Knows(knows) => Some(&knows.record),
+        Report::Unread | Report::Empty => None,
+    });
+    record.checkpoints.clear();
+    for known in read.chain(&evidence.record).filter(|known| known.lineage == *lineage) {
+        merge_checkpoints(&mut record.checkpoints, &known.checkpoints, |replica| record.in_sync.contains(replica));
+    }
+    record
 }
 
 /// The replica that knows most; refuses what contradicts itself.
@@ -166,7 +195,7 @@ fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Co
         && record.epoch >= carried
         && record.config_number >= newest.config_number
     {
-        return keep(record, promoted, &evidence.author);
+        return keep(record, promoted, evidence);
     }
     let named = newest.in_sync.iter().chain(&newest.rebuilding);
     if let Some(stranger) = named.clone().find(|r| !evidence.replicas.contains_key(*r)) {
@@ -179,7 +208,7 @@ fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Co
         return Recovery::Ask(AskReason::MembersGone(newest.in_sync.clone()));
     }
     let recorded = evidence.record.as_ref();
-    Recovery::Rebuild(Box::new(Config {
+    let rebuilt = Config {
         lineage: evidence.new_lineage.clone(),
         epoch: recorded.map_or(promoted, |r| r.epoch.max(promoted)),
         engine_instance: evidence.author.clone(),
@@ -190,7 +219,8 @@ fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Co
         in_sync,
         tree: newest_tree(recorded, newest),
         ..newest.clone()
-    }))
+    };
+    Recovery::Rebuild(Box::new(with_checkpoints(rebuilt, &newest.lineage, evidence)))
 }
 
 /// Replicas know the version of the snapshot tree alone; an old copy of the record may know more of that version.
@@ -202,12 +232,12 @@ fn newest_tree(recorded: Option<&Config>, newest: &Config) -> Tree {
 }
 
 /// The arbiter's record is right. Replicas that the recovery has fenced let in only whoever is above its epoch.
-fn keep(record: &Config, promoted: Epoch, author: &EngineInstance) -> Recovery {
+fn keep(record: &Config, promoted: Epoch, evidence: &Evidence) -> Recovery {
     if record.epoch >= promoted {
         return Recovery::Keep;
     }
-    let raised = Config { epoch: promoted, engine_instance: author.clone(), clean: false, ..record.clone() };
-    Recovery::Raise(Box::new(raised))
+    let raised = Config { epoch: promoted, engine_instance: evidence.author.clone(), clean: false, ..record.clone() };
+    Recovery::Raise(Box::new(with_checkpoints(raised, &record.lineage, evidence)))
 }
 
 /// Why the data of a replica has to stay.

@@ -16,7 +16,8 @@
 //! regions only go through the flush, as it may not have flushed them yet.
 //!
 //! *Invariants.* It begins only when the inherited bits are durable on every leg that counts, and all of those are
-//! connected. A host command never runs in a region that is not equal, so the lock waits for copies only. A slot never
+//! connected. No host command starts in a region that is not equal, so the lock waits only for copies, and for commands that
+//! ran when a reconnection made the region dirty (see [`crate::reconnect`]). A slot never
 //! keeps its lock while it waits for a leg, so a copy that would heal the volume is not held up.
 //!
 //! *When things fail.* Source unreadable: another one; none: those that failed leave, and the last one alone is equal
@@ -84,12 +85,24 @@ pub(crate) struct Regions {
     cursor: u32,
     /// The background waits for room in the table of live regions.
     stalled: bool,
+    /// Legs that may lack recent writes, because they have reconnected (rule 24): sources of last resort.
+    pub(crate) reconnected: LegMask,
+    /// Only reconnections have made regions dirty. These are few, so a close waits for them and stays clean.
+    pub(crate) delays_close: bool,
 }
 
 impl Regions {
     pub(crate) fn new(depth: u32, regions: u32) -> Self {
         let (urgent, queued) = (VecDeque::new(), RegionBits::empty(regions));
-        Self { slots: vec![FREE; depth as usize], urgent, queued, cursor: 0, stalled: false }
+        Self {
+            slots: vec![FREE; depth as usize],
+            urgent,
+            queued,
+            cursor: 0,
+            stalled: false,
+            reconnected: LegMask::EMPTY,
+            delays_close: false,
+        }
     }
 
     pub(crate) fn depth(&self) -> u32 {
@@ -131,6 +144,7 @@ impl Regions {
 
     /// Forgets what a leg that left did. What is in flight on it stays noted until it is answered.
     pub(crate) fn forget_leg(&mut self, leg: LegId) {
+        self.reconnected.remove(leg);
         for slot in &mut self.slots {
             slot.tried.remove(leg);
             slot.full.remove(leg);
@@ -193,7 +207,9 @@ impl Core {
             }
         }
         regions.stalled = wib.is_crowded();
-        if regions.stalled || self.life != Life::Running {
+        // A close also waits for writes, which may wait for all regions.
+        let awaited = regions.delays_close || (self.writes_wait && !self.host.is_empty());
+        if regions.stalled || (self.life != Life::Running && !awaited) {
             return None;
         }
         // At most one lap: those passed over are being worked on.
@@ -238,7 +254,9 @@ impl Core {
         if !self.may_equalise() {
             return self.give_up_region(slot);
         }
-        let chosen = source.or_else(|| self.legs.choose_source(self.options.prefer_local, window.tried));
+        let mut choose = |not: LegMask| self.legs.choose_source(self.options.prefer_local, not);
+        let chosen =
+            source.or_else(|| choose(window.tried.or(self.regions.reconnected))).or_else(|| choose(window.tried));
         let Some(source) = chosen else {
             self.no_region_source(window.tried);
             return self.give_up_region(slot);
@@ -363,8 +381,10 @@ impl Core {
     }
     /// Members that lacked acknowledged writes have them all.
     fn trust_changed(&mut self) {
+        (self.regions.reconnected, self.regions.delays_close, self.writes_wait) = (LegMask::EMPTY, false, false);
         for leg in self.legs.iter_mut().filter(|l| l.changed) {
-            (leg.changed, leg.unequal) = (false, false);
+            (leg.changed, leg.unequal, leg.rolled_back) = (false, false, false);
+            self.checkpoints.wanted = true;
             self.meta.outdate();
         }
     }

@@ -129,6 +129,7 @@ impl Core {
         if let Some(revert) = &mut self.revert {
             revert.stage = Stage::Recording { prepared };
         }
+        self.require_checkpoint();
     }
 
     /// The runner gives it up.
@@ -175,6 +176,9 @@ impl Core {
         let Stage::Recording { prepared } = &revert.stage else { return None };
         if !self.gate.config.in_sync.is_subset(prepared) && !self.bends_unprepared() {
             return None; // Those without it leave first.
+        }
+        if !self.members_have_required_checkpoint() {
+            return None;
         }
         let mut next = self.next_config();
         next.tree.version = next.tree.version.next();

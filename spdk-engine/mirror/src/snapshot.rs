@@ -143,12 +143,20 @@ impl Core {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.stage = Stage::Recording { taken };
         }
+        self.require_checkpoint();
     }
 
     /// The runner gives it up.
     pub(crate) fn apply_snapshot_abort(&mut self, id: &SnapshotId, out: &mut Vec<Action>) {
         if self.snapshot.as_ref().is_some_and(|s| s.id == *id) && !self.is_recording() {
             self.end_snapshot(Err(SnapshotError::Aborted), out);
+        }
+    }
+
+    /// Regions need a resync after a reconnection. A snapshot that is still draining waits for that; a later one fails.
+    pub(crate) fn interrupt_snapshot(&mut self, out: &mut Vec<Action>) {
+        if self.snapshot.as_ref().is_some_and(|s| s.stage != Stage::Draining) && !self.is_recording() {
+            self.end_snapshot(Err(SnapshotError::Unequal { regions: self.inherited_left() }), out);
         }
     }
 
@@ -183,8 +191,9 @@ impl Core {
         }
         let changes = |slot: u32| self.host.get(slot).is_some_and(|o| o.op != Op::Read && o.stage != HostStage::Held);
         let drained = !(0..self.host.slots()).any(changes) || self.bends_drain();
+        let equal = self.inherited_left() == 0 || self.bends_inherited();
         // Whether a joiner is a member is open while its swap is.
-        if drained && self.repairs.is_idle() && self.gate.pending.is_none() {
+        if drained && equal && self.repairs.is_idle() && self.gate.pending.is_none() {
             self.set_stage(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
         }
     }
@@ -246,6 +255,9 @@ impl Core {
         let members = &self.gate.config.in_sync;
         if !members.is_subset(taken) && !self.bends_missed() {
             return None; // Those without it leave first.
+        }
+        if !self.members_have_required_checkpoint() {
+            return None;
         }
         let mut next = self.next_config();
         next.tree.version = next.tree.version.next();

@@ -12,7 +12,7 @@ use crate::wib::Wib;
 /// What the core looks like from outside, for status reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// The committed record.
+    /// The committed record, with the checkpoints that are confirmed by now.
     pub config: Config,
     /// Host commands in flight.
     pub inflight: usize,
@@ -145,11 +145,11 @@ impl Core {
             Rebuild { leg: leg.id, replica: leg.replica.clone(), copied, total, skipped, equal }
         };
         Status {
-            config: self.gate.config.clone(),
+            config: self.record(),
             inflight: self.host.len(),
             swapping: self.gate.pending.is_some(),
             frozen: self.frozen,
-            equalising: self.barrier.is_some(),
+            equalising: self.barrier.is_some() || self.writes_wait,
             held_reads: self.lease.held,
             hosts_must_detach: self.hosts_must_detach,
             replica_count: self.replica_count,

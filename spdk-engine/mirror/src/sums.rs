@@ -179,9 +179,10 @@ impl Sums {
 
     /// A region becomes live of whose blocks nothing is known.
     pub(crate) fn heat_unknown(&mut self, region: u32) {
+        let paged = self.page(region).is_some_and(|page| page.live && page.paged);
         self.heat(region, Stamp::default(), Stamp::UNKNOWN);
         if let Some(page) = self.page_mut(region) {
-            (page.values, page.base) = (Values::Same(UNKNOWN), None);
+            (page.values, page.base, page.paged) = (Values::Same(UNKNOWN), None, paged);
         }
     }
 

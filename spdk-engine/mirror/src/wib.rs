@@ -3,7 +3,7 @@
 //! *What it is.* Sets and counters without I/O. On disk there is one bit per region, and it says "members may differ
 //! here". In memory two reasons are kept apart:
 //! - *live*: writes are in flight, or were lately. An entry of a bounded table;
-//! - *inherited*: found set when the volume was opened; the members have not been made equal there yet.
+//! - *inherited*: found set when the volume was opened, or written shortly before a replica reconnected (rule 24); the members have not been made equal there yet.
 //!
 //! ```text
 //!            first write                bits durable on all
@@ -28,6 +28,13 @@ use crate::meta::{BITS_PER_BLOCK, Geometry, RegionBits, STAMPS_PER_BLOCK};
 use crate::stamps::Stamps;
 use crate::sums::Sums;
 
+/// Flags of a live region; a write resets them all. Its bit clears when the round in progress ends.
+const COOLING: u8 = 1;
+/// The round in progress covers its writes (see [`crate::checkpoint`]).
+const COVERING: u8 = 2;
+/// A checkpoint covers its writes.
+const COVERED: u8 = 4;
+
 /// One live region.
 #[derive(Debug, Clone, Copy)]
 struct Live {
@@ -40,8 +47,8 @@ struct Live {
     needs_stamps: u64,
     /// Bit and stamp are durable wherever they must be.
     ready: bool,
-    /// Its bit clears when the flush under way is done.
-    cooling: bool,
+    /// One byte, so that a write resets them with one store.
+    flags: u8,
     last_write: Nanos,
 }
 
@@ -49,7 +56,11 @@ impl Live {
     fn count(&mut self, now: Nanos, keeps_cooling: bool) {
         self.writes += 1;
         self.last_write = now;
-        self.cooling &= keeps_cooling;
+        self.flags &= u8::from(keeps_cooling) * COOLING;
+    }
+
+    fn is(&self, flag: u8) -> bool {
+        self.flags & flag != 0
     }
 }
 
@@ -219,7 +230,7 @@ impl Wib {
                 }
                 let (needs, needs_stamps) = (self.versions[block as usize], self.stamps.version_of(region));
                 let ready = self.ready_at_once;
-                let fresh = Live { region, writes: 0, needs, needs_stamps, ready, cooling: false, last_write: now };
+                let fresh = Live { region, writes: 0, needs, needs_stamps, ready, flags: 0, last_write: now };
                 let place = self.insert(fresh);
                 if !ready {
                     self.pending.push(place);
@@ -287,8 +298,51 @@ impl Wib {
             }
             // Its stamp is on its way since the volume was opened; nothing clears before it is there.
             let (needs, needs_stamps) = (0, 0);
-            self.insert(Live { region, writes: 0, needs, needs_stamps, ready: true, cooling: false, last_write: now });
+            match self.live_mut(region) {
+                Some(live) => (live.flags, live.last_write) = (0, now),
+                None => {
+                    self.insert(Live {
+                        region,
+                        writes: 0,
+                        needs,
+                        needs_stamps,
+                        ready: true,
+                        flags: 0,
+                        last_write: now,
+                    });
+                }
+            }
         }
+    }
+
+    /// Whether a region has writes that no checkpoint covers.
+    pub(crate) fn has_uncovered(&self) -> bool {
+        self.entries().any(|live| !live.is(COVERED))
+    }
+
+    /// A round begins, which covers the regions without a write in flight. Returns whether any of them was uncovered.
+    pub(crate) fn begin_covering(&mut self) -> bool {
+        self.live.iter_mut().filter(|live| live.writes == 0).for_each(|live| live.flags |= COVERING);
+        self.entries().any(|live| live.is(COVERING) && !live.is(COVERED))
+    }
+
+    /// The round's checkpoint is confirmed.
+    pub(crate) fn end_covering(&mut self) {
+        self.live.iter_mut().filter(|live| live.is(COVERING)).for_each(|live| live.flags |= COVERED);
+    }
+
+    /// Regions with uncovered writes need a resync; they stay live too. Returns whether there are any.
+    pub(crate) fn inherit_uncovered(&mut self) -> bool {
+        let uncovered = self.entries().filter(|live| live.ready && !live.is(COVERED));
+        let regions: Vec<u32> = uncovered.map(|live| live.region).collect();
+        for region in regions.iter().copied() {
+            self.inherited_left += u32::from(!self.inherited.contains(region));
+            self.inherited.insert(region);
+            if let Some(sums) = &mut self.sums {
+                sums.heat_unknown(region);
+            }
+        }
+        !regions.is_empty()
     }
 
     /// When the least recently written idle region will have been idle for `idle_ns`; `None` without live regions.
@@ -315,25 +369,25 @@ impl Wib {
             if last_write > until && at >= target as usize {
                 break;
             }
-            self.live[place as usize].cooling = true;
+            self.live[place as usize].flags |= COOLING;
             self.cooling.push(place);
         }
         self.cooling.len()
     }
 
-    /// The regions that are still cooling.
+    /// The regions that are still cooling, and whose bits will clear.
     pub(crate) fn cooling_regions(&self) -> impl Iterator<Item = u32> + '_ {
-        self.cooling.iter().map(|place| &self.live[*place as usize]).filter(|live| live.cooling).map(|live| live.region)
+        self.cooling.iter().map(|place| self.live[*place as usize].region).filter(|region| self.is_cooling(*region))
     }
 
     pub(crate) fn is_cooling(&self, region: u32) -> bool {
-        self.place(region).is_some_and(|place| self.live[place].cooling)
+        self.place(region).is_some_and(|place| self.live[place].is(COOLING)) && !self.inherited.contains(region)
     }
 
     /// Regions that are cooling stay live.
     pub(crate) fn stop_cooling(&mut self) {
         for place in std::mem::take(&mut self.cooling) {
-            self.live[place as usize].cooling = false;
+            self.live[place as usize].flags &= !COOLING;
         }
     }
 
@@ -341,14 +395,16 @@ impl Wib {
     pub(crate) fn clear_cooled(&mut self) -> usize {
         let mut cleared = 0;
         for place in std::mem::take(&mut self.cooling) {
-            let Live { region, cooling, .. } = self.live[place as usize];
-            if !cooling {
+            let Live { region, flags, .. } = self.live[place as usize];
+            if flags & COOLING == 0 {
                 continue; // A write began since.
             }
-            let block = region / BITS_PER_BLOCK;
-            self.live[place as usize].cooling = false;
-            self.bits.remove(region);
-            self.versions[block as usize] += 1;
+            self.live[place as usize].flags = 0;
+            // A region that needs a resync only gives up its place in the table.
+            if !self.inherited.contains(region) {
+                self.bits.remove(region);
+                self.versions[(region / BITS_PER_BLOCK) as usize] += 1;
+            }
             self.index[region as usize] = 0;
             self.free.push(place);
             if let Some(sums) = &mut self.sums {
@@ -365,7 +421,7 @@ impl Wib {
         for place in 0..u32::try_from(self.live.len()).unwrap_or(u32::MAX) {
             let live = &mut self.live[place as usize];
             if self.index[live.region as usize] == place + 1 {
-                live.cooling = true;
+                live.flags |= COOLING;
                 self.cooling.push(place);
             }
         }

@@ -31,6 +31,8 @@
 //! is one step, since one begun earlier may return less and one answered later passes the same checks later. Time is
 //! one step of T plus margin, since within T nothing depends on how much of it has passed.
 //!
+//! Rule 24 has a model of its own, with restored images as its fault: [`rollback`].
+//!
 //! *Not here.* Rules 4, 5, 17 and 19 to 23; region stamps (every rebuild is a full copy); lost caches; rule 12, which
 //! is about when to eject, while here any member may be ejected at any time; one lineage, and an arbiter that
 //! forgets nothing; orderly closes.
@@ -44,6 +46,7 @@ mod bug;
 mod check;
 mod model;
 mod opening;
+pub mod rollback;
 mod scenarios;
 mod serving;
 mod set;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::recover::{AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, may_delete, recover};
-use mirror_core::{Config, ConfigVersion, EngineInstance, Epoch, Lineage, SwapOutcome};
+use mirror_core::{Config, ConfigVersion, EngineInstance, Epoch, Lineage, ReplicaId, SwapOutcome};
 
 use crate::faults::MS;
 use crate::model_bug::ModelBug;
@@ -23,13 +23,23 @@ pub(crate) struct Arbiter {
     pub(crate) hold: bool,
     /// And it is gone altogether.
     gone: bool,
+    /// The in-sync set of the record that was lost.
+    pub(crate) lost_members: BTreeSet<ReplicaId>,
     recoveries: u32,
 }
 
 impl Arbiter {
     pub(crate) fn new(record: Config) -> Self {
         let lineages = [record.lineage.clone()].into();
-        Self { record, past: Vec::new(), lineages, hold: false, gone: false, recoveries: 0 }
+        Self {
+            record,
+            past: Vec::new(),
+            lineages,
+            hold: false,
+            gone: false,
+            lost_members: BTreeSet::new(),
+            recoveries: 0,
+        }
     }
 
     /// What a reader is told; `None` is no answer.
@@ -38,7 +48,7 @@ impl Arbiter {
     }
 
     /// Executes a request; the error is a violation of the rules, not a refusal. `None` is no answer.
-    pub(crate) fn swap(&mut self, expect: &ConfigVersion, next: Config) -> Result<Option<SwapOutcome>, String> {
+    pub(crate) fn swap(&mut self, expect: &ConfigVersion, mut next: Config) -> Result<Option<SwapOutcome>, String> {
         if self.gone {
             return Ok(None);
         }
@@ -49,8 +59,17 @@ impl Arbiter {
             return Ok(None);
         }
         self.record.check_successor(&next).map_err(|e| format!("the arbiter was given an unlawful record: {e}"))?;
+        next.keep_checkpoints(&self.record);
         self.past.push(std::mem::replace(&mut self.record, next));
         Ok(Some(SwapOutcome::Committed))
+    }
+
+    /// Merges the checkpoints of an engine into the record, if that is still the engine's; false is no answer.
+    pub(crate) fn record_checkpoints(&mut self, of: &Config) -> bool {
+        if !self.hold && self.record.engine_instance == of.engine_instance {
+            self.record.keep_checkpoints(of);
+        }
+        !self.hold
     }
 }
 
@@ -62,6 +81,7 @@ impl World {
         let after = self.arbiter.record.clone();
         self.note_record(&before, &after);
         self.revert_recorded(&before, &after);
+        self.check_evidence(&before, &after);
         outcome
     }
 
@@ -74,6 +94,7 @@ impl World {
         }
         let gone = self.rng.permille(300);
         let copy = self.rng.index(self.arbiter.past.len());
+        self.arbiter.lost_members = self.arbiter.record.in_sync.clone();
         self.arbiter.record = self.arbiter.past[copy].clone();
         self.arbiter.past.truncate(copy);
         self.trace(|| if gone { "the record is gone".to_owned() } else { "the record is an old copy".to_owned() });
@@ -81,6 +102,7 @@ impl World {
             return self.manager.doubt();
         }
         (self.arbiter.hold, self.arbiter.gone) = (true, gone);
+        self.end_if_nothing_survives();
         self.post(20 * MS, Event::Recover);
     }
 
@@ -165,7 +187,8 @@ impl World {
             self.arbiter.record = record;
             self.note_unknown(None);
         }
-        self.history.record_recovered();
+        let known = self.replicas.iter().filter_map(|r| r.superblock()).map(|s| s.record.epoch.0).max();
+        self.history.record_recovered(known.unwrap_or_default());
         self.arbiter.recoveries += 1;
         self.outcome.recoveries += 1;
         (self.arbiter.hold, self.arbiter.gone) = (false, false);

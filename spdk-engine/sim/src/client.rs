@@ -16,7 +16,7 @@ use mirror_core::{HostError, HostId, HostResult, Op};
 
 use crate::engine::Process;
 use crate::faults::MS;
-use crate::history::Stamp;
+use crate::history::{History, Stamp};
 use crate::rng::Rng;
 use crate::world::{CLIENTS, EngineRef, Event, HostConn, ToEngine, World};
 
@@ -159,12 +159,12 @@ impl World {
     }
 
     /// All hosts start anew: what was in flight is forgotten, and what the blocks hold is what is found there.
-    pub(crate) fn restart_hosts(&mut self) {
+    pub(crate) fn restart_hosts(&mut self, restart: impl FnOnce(&mut History)) {
         if let Err(contradiction) = self.history.check() {
             return self.fail(contradiction.to_string());
         }
         self.trace(|| "hosts start anew".to_owned());
-        self.history.restart();
+        restart(&mut self.history);
         self.forget_snapshots();
         self.ops.clear();
         self.attempts.clear();
@@ -225,8 +225,14 @@ impl World {
         let Some(op) = self.ops.remove(&id) else { return };
         self.clients[op.client].inflight -= 1;
         self.trace(|| format!("host {} hears of {}: {result:?} {data:?}", op.client, id.0));
-        if result.is_err() {
+        if let Err(error) = result {
+            if self.is_verifying() && !self.rollbacks.checksums_ahead {
+                self.fail(format!("read {} fails after the last fault: {error}", id.0));
+            }
             return; // A write that failed may take effect or not; a read saw nothing.
+        }
+        if op.op == Op::Flush {
+            self.history.flushed(op.start);
         }
         self.outcome.acked += 1;
         self.reverts.answered = true;
@@ -255,7 +261,8 @@ impl World {
                 let body = ToEngine::Host { conn, id, op: Op::Write { fua: false }, lba, blocks: 1, value: id.0 };
                 let delay = self.rng.range(0, 40 * MS);
                 let at = self.stamp();
-                self.history.stray_begins(lba, id.0, at);
+                let epoch = self.process_ref(to).map_or(0, |process| process.epoch.0);
+                self.history.stray_begins(lba, id.0, at, epoch);
                 self.post(delay, Event::Engine { to, body });
             }
         }

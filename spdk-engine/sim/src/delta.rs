@@ -104,11 +104,24 @@ impl World {
             let anew = self.changes.stamped_anew;
             let is_like = |known: &Config| known.lineage == before.lineage && known.size_blocks == before.size_blocks;
             let known = self.replicas[r].superblock().map(|s| s.record);
-            let carried = known.is_some_and(|known| is_like(&known) && known.epoch >= anew);
+            let kept_disk = self.replicas[r].past.image.is_none();
+            let carried = kept_disk && known.is_some_and(|known| is_like(&known) && known.epoch >= anew);
             let all = || RegionBits::full(layout().regions());
             self.changes.may_differ[r] =
                 if carried && kept && !self.changes.failed[r] { self.unsettled() } else { all() };
         }
+    }
+
+    /// An engine opens. It compares all of a replica that has seen a later checkpoint confirmed than its members have (rule 24).
+    pub(crate) fn note_unconfirmed(&mut self, config: &Config) {
+        let entry = |of: usize, r: usize| {
+            let record = self.replicas[of].superblock()?.record;
+            record.checkpoints.get(&replica_id(r)).copied().filter(|_| record.lineage == config.lineage)
+        };
+        let known = |r: usize| config.in_sync.iter().map(|member| entry(replica_index(member), r)).min().flatten();
+        let outside = (0..REPLICAS).filter(|r| !config.in_sync.contains(&replica_id(*r)));
+        let ahead: Vec<usize> = outside.filter(|r| known(*r).is_none() || entry(*r, *r) > known(*r)).collect();
+        ahead.into_iter().for_each(|r| self.note_unknown(Some(r)));
     }
 
     /// Regions in which members may differ now.

@@ -8,11 +8,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use mirror_core::meta::RegionBits;
 use mirror_core::{
-    Action, ConfigNumber, Core, EngineInstance, Epoch, Event as CoreEvent, HostId, Input, IoId, LegError, LegId,
-    MetaOp, MetaUnreadable, OpenAction, OpenInput, OpenWaits, Opener, OpenerParams, Options, Payload, PromoteError,
-    ReplicaFacts, SwapOutcome, SwapReason, VolumeId,
+    Action, Checkpoint, Checkpoints, Config, ConfigNumber, Core, EngineInstance, Epoch, Event as CoreEvent, HostId,
+    Input, IoId, LegError, LegId, MetaOp, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
+    Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, SwapReason, VolumeId,
 };
 
 use crate::faults::MS;
@@ -48,6 +47,8 @@ pub(crate) struct Node {
     dead: BTreeSet<EngineInstance>,
     /// All engines that were started here.
     instances: BTreeSet<EngineInstance>,
+    /// The record of the last core that stopped or closed here.
+    previous: Option<Config>,
 }
 
 #[derive(Debug)]
@@ -129,8 +130,8 @@ pub(crate) struct Process {
     pub(crate) carried: Option<ConfigNumber>,
     /// It keeps bits; apart from these, whose meta area failed.
     pub(crate) keeps_bits: bool,
-    /// Regions that it found set when it opened.
-    pub(crate) inherited: RegionBits,
+    /// Regions whose bit was set when it opened, or when a member reconnected.
+    pub(crate) inherited: BTreeSet<u32>,
     pub(crate) meta_failed: Vec<usize>,
     /// The snapshot that its agent is taking.
     pub(crate) snapshot: Option<Taking>,
@@ -142,6 +143,13 @@ pub(crate) struct Process {
     pub(crate) known_wrong: BTreeMap<HostId, Option<u64>>,
     /// What replicas were promoted to while it opened.
     promoted_to: BTreeMap<usize, Serve>,
+    /// What it was given to know about confirmed checkpoints, and the checkpoints of the superblocks that are in flight.
+    pub(crate) evidence: Checkpoints,
+    pub(crate) superblocks: BTreeMap<IoId, Checkpoint>,
+    /// The arbiter lacks checkpoints that the core has reported.
+    pub(crate) unrecorded: bool,
+    /// The in-sync set of the membership update that it asked for last.
+    pub(crate) joining: BTreeSet<ReplicaId>,
 }
 
 impl Process {
@@ -158,11 +166,12 @@ impl Process {
         let opening = || self.promoted_to.get(&replica).cloned();
         match &self.job {
             Job::Serving(core) => {
-                let config = core.config();
-                let member = config.in_sync.contains(&replica_id(replica));
-                Serve { head: config.tree.head.clone(), member }
+                let (config, replica) = (core.config(), replica_id(replica));
+                let (member, confirmed) =
+                    (config.in_sync.contains(&replica), config.checkpoints.get(&replica).copied());
+                Serve { head: config.tree.head.clone(), member, confirmed }
             }
-            Job::Opening(_) | Job::Finished => opening().unwrap_or(Serve { head: None, member: true }),
+            Job::Opening(_) | Job::Finished => opening().unwrap_or(Serve { head: None, member: true, confirmed: None }),
         }
     }
 
@@ -201,6 +210,8 @@ impl World {
             region_blocks: REGION_BLOCKS,
             live_regions_max: 4,
             clear_idle_ns: 30 * MS,
+            // Shorter than the idle time of a region in some runs, longer in others.
+            checkpoint_interval_ns: if self.scenario.seed % 5 < 2 { 20 * MS } else { 60 * MS },
             snapshot_hold_max_ns: 250 * MS,
             #[cfg(feature = "planted-bugs")]
             bug: self.scenario.bug,
@@ -221,6 +232,7 @@ impl World {
             local: [replica_id(node)].into(),
             dead_engines: self.dead_engines(node),
             in_vain: self.in_vain[node].take(),
+            previous: self.nodes[node].previous.clone(),
             options,
             waits,
         });
@@ -245,13 +257,17 @@ impl World {
             reading: false,
             carried: None,
             keeps_bits: false,
-            inherited: RegionBits::default(),
+            inherited: BTreeSet::new(),
             meta_failed: Vec::new(),
             snapshot: None,
             revert: None,
             rotten: BTreeSet::new(),
             known_wrong: BTreeMap::new(),
             promoted_to: BTreeMap::new(),
+            evidence: Checkpoints::new(),
+            superblocks: BTreeMap::new(),
+            unrecorded: false,
+            joining: BTreeSet::new(),
         };
         self.nodes[node].process = Some(process);
         self.nodes[node].inbox.clear();
@@ -318,6 +334,7 @@ impl World {
             ToEngine::Record { config } => self.record_read(to, Ok(config)),
             ToEngine::RecordTimeout => self.record_read(to, Err(mirror_core::RecordError::Unavailable)),
             ToEngine::Swapped { swap, outcome } => self.swapped(to, swap, outcome),
+            ToEngine::CheckpointsRecorded { checkpoints } => self.checkpoints_recorded(to, &checkpoints),
             ToEngine::Reattach { leg } => self.reattach(to, leg),
             ToEngine::DropDone { leg } => {
                 if let Some(process) = self.process(to) {
@@ -394,6 +411,9 @@ impl World {
             }
             return;
         }
+        if let Ok(record) = &result {
+            self.give_evidence(me, &record.checkpoints);
+        }
         self.feed_opener(me, OpenInput::RecordRead { result });
     }
 
@@ -464,10 +484,10 @@ impl World {
             OpenAction::DoCas { cas, expect, next } => {
                 self.ask_swap(me, cas, ToArbiter::Swap { swap: cas, expect, next: Box::new(next) });
             }
-            OpenAction::Promote { replica, epoch, head, member, .. } => {
+            OpenAction::Promote { replica, epoch, head, member, confirmed, .. } => {
                 if let Some(process) = self.process(me) {
                     process.epoch = epoch;
-                    process.promoted_to.insert(replica_index(&replica), Serve { head, member });
+                    process.promoted_to.insert(replica_index(&replica), Serve { head, member, confirmed });
                 }
                 self.ask_attach(me, replica_index(&replica), Purpose::Promote);
             }
@@ -485,7 +505,12 @@ impl World {
                     self.post_at(at, Event::Engine { to: me, body: ToEngine::Tick });
                 }
             }
-            OpenAction::Event(event) => self.trace(|| format!("{me:?} {event:?}")),
+            OpenAction::Event(event) => {
+                self.trace(|| format!("{me:?} {event:?}"));
+                if let OpenEvent::RolledBack(rollback) = &event {
+                    self.rollback_reported(me, rollback);
+                }
+            }
             OpenAction::Ready(params) => self.open_core(me, *params),
             OpenAction::Failed { reason } => {
                 self.trace(|| format!("{me:?} did not open: {reason}"));
@@ -500,6 +525,9 @@ impl World {
                     }
                 }
                 self.manager.failed(me);
+                if matches!(reason, OpenError::RolledBack(_)) {
+                    self.all_rolled_back();
+                }
             }
         }
     }
@@ -519,7 +547,7 @@ impl World {
         }
         let window = params.options.copy_window_blocks as usize;
         let keeps_bits = params.meta.is_some();
-        let inherited = params.meta.as_ref().map_or_else(RegionBits::default, |meta| meta.inherited.clone());
+        let inherited = params.meta.iter().flat_map(|meta| meta.inherited.iter()).collect();
         if let Some(meta) = &params.meta {
             self.outcome.inherited += u64::from(meta.inherited.count());
             self.outcome.inherited_of += u64::from(meta.inherited.len());
@@ -533,6 +561,7 @@ impl World {
         if params.legs.iter().any(|l| l.changed) || !params.legs.iter().any(tells) {
             self.note_unknown(None);
         }
+        self.note_unconfirmed(&params.config);
         let legs = params.legs.clone();
         let core = match Core::open(params) {
             Ok(core) => core,
@@ -555,6 +584,9 @@ impl World {
         if let Some(Job::Serving(core)) = self.process_ref(me).map(|p| &p.job) {
             let config = core.config().clone();
             self.check_size(me, &config);
+            for leg in legs.iter().filter(|leg| config.in_sync.contains(&leg.replica)) {
+                self.replica_admitted(me, leg.leg, leg.changed);
+            }
         }
         self.snapshot_after_open();
         self.feed_core(me, Input::ReplicaCount { count: self.requested_replicas() });
@@ -588,7 +620,10 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let Some(Rpc { replica, purpose, conn }) = process.rpcs.remove(&rpc) else { return };
         let serving = matches!(process.job, Job::Serving(_));
-        if conn.is_some() && matches!(admitted, Some(Some(_))) {
+        // A core counts a member with a meta area as reached only when it has read the superblock.
+        let verifies =
+            serving && !matches!(purpose, Purpose::Rejoin) && matches!(&admitted, Some(Some(facts)) if facts.meta);
+        if conn.is_some() && matches!(admitted, Some(Some(_))) && !verifies {
             self.reached(me, replica);
         }
         let Some(process) = self.process(me) else { return };
@@ -748,6 +783,7 @@ impl World {
         self.post(40 * MS, Event::Engine { to: me, body: ToEngine::AgentStep });
         self.end_hung_legs(me);
         self.rot_or_scrub(me);
+        self.record_checkpoints(me);
         let Some(process) = self.process(me) else { return };
         if !matches!(process.job, Job::Serving(_)) {
             return;
@@ -828,6 +864,7 @@ impl World {
                 self.check_answer(me, id, &mut data);
                 if result.is_ok() && data.is_none() {
                     self.check_carried(me); // A change or a flush.
+                    self.note_relied_on(me);
                 }
                 self.host_done(me, id, result, data);
             }
@@ -838,6 +875,9 @@ impl World {
                 }
                 if reason == SwapReason::Leave {
                     self.asks_to_leave(me, &next);
+                }
+                if let Some(process) = self.process(me) {
+                    process.joining.clone_from(&next.in_sync);
                 }
                 self.ask_swap(me, swap, ToArbiter::Swap { swap, expect, next });
             }
@@ -867,7 +907,22 @@ impl World {
                         self.joined(me, leg);
                     }
                     CoreEvent::Frozen => self.process(me).into_iter().for_each(|process| process.space.frozen()),
+                    CoreEvent::RebuildStarted { leg, .. } => self.note_rebuilt(me, leg),
                     CoreEvent::LegLost { .. } => self.outcome.leaves += 1,
+                    CoreEvent::LegBack { leg, .. } => {
+                        if let Some(state) = self.process(me).and_then(|p| p.legs.get(&leg)).copied().filter(|l| l.meta)
+                        {
+                            self.reached(me, state.replica);
+                            self.replica_resumed(me, leg);
+                        }
+                    }
+                    CoreEvent::RolledBack { ref rollback, .. } => self.rollback_reported(me, rollback),
+                    CoreEvent::Checkpointed => {
+                        if let Some(process) = self.process(me) {
+                            process.unrecorded = true;
+                        }
+                        self.record_checkpoints(me);
+                    }
                     CoreEvent::ReadFailed { leg, lba, blocks, error: LegError::Corrupt } => {
                         self.refused(me, leg, lba, blocks)
                     }
@@ -885,17 +940,20 @@ impl World {
             }
             Action::Stopped { reason } => {
                 self.trace(|| format!("{me:?} stopped: {reason:?}"));
-                if let Some(process) = self.process(me) {
-                    process.job = Job::Finished;
-                }
+                self.finish(me);
             }
             Action::Closed => {
                 self.trace(|| format!("{me:?} closed"));
-                if let Some(process) = self.process(me) {
-                    process.job = Job::Finished;
-                }
+                self.finish(me);
                 self.closed(me);
             }
+        }
+    }
+
+    /// A core has ended. Its agent keeps what it knew for the next opener.
+    fn finish(&mut self, me: EngineRef) {
+        if let Some(Job::Serving(core)) = self.process(me).map(|p| std::mem::replace(&mut p.job, Job::Finished)) {
+            self.nodes[me.node].previous = Some(core.record());
         }
     }
 
@@ -961,6 +1019,10 @@ impl World {
         }
         if op.changes_blocks() {
             self.check_told(me, leg, payload, range);
+            let rebuilds = matches!(payload, Payload::Copy(slot) if slot.0 < COPY_QUEUE_DEPTH);
+            if epoch == self.replicas[state.replica].epoch && (rebuilds || matches!(payload, Payload::Host(_))) {
+                self.note_write(me, state.replica, !rebuilds);
+            }
         }
         if let (true, Payload::Copy(slot)) = (op.changes_blocks(), payload) {
             self.check_delta(me, leg, slot, range);

@@ -49,6 +49,11 @@ impl Sizes {
         usize::try_from(self.room[r]).unwrap_or(usize::MAX)
     }
 
+    /// A replica is restored to an image of this size.
+    pub(crate) fn set_room(&mut self, r: usize, blocks: u64) {
+        self.room[r] = blocks;
+    }
+
     /// Blocks that hosts know of.
     pub(crate) fn shown(&self) -> u64 {
         self.shown
@@ -124,7 +129,8 @@ impl World {
         let leaving = core.status().leaving;
         let leaves = |r: &usize| leaving.iter().filter_map(|l| process.legs.get(l)).any(|l| l.replica == *r);
         let record = &self.arbiter.record;
-        let members: Vec<usize> = record.in_sync.iter().map(replica_index).filter(|r| !leaves(r)).collect();
+        let members = record.in_sync.iter().map(replica_index).filter(|r| !leaves(r));
+        let members: Vec<usize> = members.filter(|r| self.replicas[*r].past.image.is_none()).collect();
         let carries = |r: usize| self.replicas[r].superblock().is_some_and(|s| s.record.size_blocks >= num_blocks);
         let what = if record.size_blocks < num_blocks {
             Some(format!("the record has {}", record.size_blocks))
@@ -159,6 +165,7 @@ impl World {
             }
             if config.in_sync.contains(&replica_id(r))
                 && self.sizes.room[r] < config.size_blocks
+                && self.replicas[r].past.image.is_none()
                 && self.owns_record(me)
             {
                 let room = self.sizes.room[r];

@@ -77,6 +77,40 @@ pub enum FaultKind {
     Remove(usize),
     /// An operator removes a member and wants its data deleted.
     Delete(usize),
+    /// An operator takes images of replicas, and restores them when the fault ends.
+    Restore(Restore),
+}
+
+/// How replicas are restored to earlier images.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Restore {
+    /// The replicas, one bit each.
+    pub replicas: u8,
+    /// Their nodes are restored and reboot; otherwise only their disks are replaced.
+    pub reboots: bool,
+    /// What happens to the engine before.
+    pub shutdown: Shutdown,
+}
+
+/// How the engine ends before replicas are restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shutdown {
+    /// It keeps running.
+    None,
+    /// It is killed.
+    Crash,
+    /// It closes the volume.
+    Clean,
+}
+
+/// Draws a restoration: mostly of one replica, and often to an image that is about as old as a checkpoint.
+fn draw_restore(rng: &mut Rng, until_ns: u64, replicas: usize) -> Fault {
+    let some = if rng.permille(550) { 1 << rng.index(replicas) } else { rng.range(1, 1 << replicas) };
+    let shutdown = [Shutdown::None, Shutdown::None, Shutdown::Crash, Shutdown::Clean][rng.index(4)];
+    let restore = Restore { replicas: u8::try_from(some).unwrap_or(1), reboots: rng.permille(400), shutdown };
+    let oldest = if rng.permille(500) { 60 * MS } else { 900 * MS };
+    let at = if rng.permille(50) { 0 } else { rng.range(0, until_ns * 3 / 4) };
+    Fault { at, for_ns: rng.range(MS, oldest), kind: FaultKind::Restore(restore) }
 }
 
 /// Draws the faults of a run.
@@ -121,6 +155,9 @@ pub(crate) fn draw(
             Fault { at: rng.range(20 * MS, until_ns), for_ns, kind }
         })
         .collect();
+    if rng.permille(350) {
+        faults.extend((0..rng.range(1, 4)).map(|_| draw_restore(rng, until_ns, replicas)));
+    }
     faults.sort_by_key(|f| f.at);
     faults
 }

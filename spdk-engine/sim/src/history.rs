@@ -12,10 +12,12 @@
 //! the blocks held before everything.
 //!
 //! A *stray* is a write that an engine got after it was replaced. It must never be seen. Only when the record was lost
-//! and the newer engine left no trace of itself may the recovery go on with what the old one wrote: then a stray is a
+//! and no newer engine has written a superblock may the recovery go on with what the old one wrote: then a stray is a
 //! write without an end that took effect before every write that began later and was acknowledged or read.
+//!
+//! A value is *revived* when a rollback that holds it goes undetected. That counts as a new write of the value, without an end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A moment: a counter over all starts and ends, never the same twice.
 pub type Stamp = u64;
@@ -37,6 +39,8 @@ struct Value {
     /// When the host gave the write's path up.
     abandoned: Stamp,
     stray: bool,
+    /// A flush has covered it.
+    durable: bool,
 }
 
 /// The history of all blocks.
@@ -45,8 +49,12 @@ pub struct History {
     blocks: BTreeMap<u64, BTreeMap<u64, Value>>,
     /// What blocks held at first is not known: the first read tells.
     restarted: bool,
-    /// Strays that must not be seen: block, value, when they were sent.
-    strays: Vec<(u64, u64, Stamp)>,
+    /// After a power loss: what each block may have held at first. Without an entry, anything.
+    survivors: BTreeMap<u64, BTreeSet<u64>>,
+    /// Strays that must not be seen: block, value, when they were sent, and the epoch of the engine that got them.
+    strays: Vec<(u64, u64, Stamp, u64)>,
+    /// By block and value: when it was revived last. Reads from then on count for [`revived_as`] that moment.
+    revived: BTreeMap<(u64, u64), Stamp>,
 }
 
 /// Why a block's history has no order.
@@ -65,19 +73,70 @@ impl std::fmt::Display for Contradiction {
 }
 
 /// A value that stood before everything.
-const INITIAL: Value =
-    Value { write_start: 0, write_end: 1, first_end: 1, last_start: 0, reads: 0, abandoned: NEVER, stray: false };
+const INITIAL: Value = Value {
+    write_start: 0,
+    write_end: 1,
+    first_end: 1,
+    last_start: 0,
+    reads: 0,
+    abandoned: NEVER,
+    stray: false,
+    durable: false,
+};
+
+/// The value under which a revival is kept; no host writes such a one.
+fn revived_as(at: Stamp) -> u64 {
+    1 << 62 | at
+}
 
 impl History {
     /// Begins anew: whatever blocks hold is what they held before everything, but one value each.
     pub fn restart(&mut self) {
         self.blocks.clear();
+        self.survivors.clear();
         self.strays.clear();
+        self.revived.clear();
         self.restarted = true;
     }
 
+    /// Begins again after all replicas have lost their caches: each block holds one value that was written to it, and that no
+    /// durable write had replaced.
+    pub fn restart_after_power_loss(&mut self, blocks: u64) {
+        let survivors = (0..blocks).filter_map(|block| Some((block, self.survivors_of(block)?))).collect();
+        let strays = std::mem::take(&mut self.strays);
+        self.restart();
+        (self.survivors, self.strays) = (survivors, strays);
+    }
+
+    fn survivors_of(&mut self, block: u64) -> Option<BTreeSet<u64>> {
+        self.value(block, 0);
+        let values = self.blocks.get(&block)?;
+        let durable = values.values().filter(|v| v.durable).map(|v| v.write_start).max();
+        let revived = self.revived.range((block, 0)..=(block, u64::MAX)).map(|((_, value), _)| *value);
+        let stands = |v: &Value| durable.is_none_or(|start| v.write_end.min(v.abandoned) > start);
+        let mut survivors: BTreeSet<u64> = values.iter().filter(|(_, v)| stands(v)).map(|(value, _)| *value).collect();
+        survivors.extend(revived);
+        if self.restarted && durable.is_none() {
+            survivors.extend(self.survivors.get(&block)?);
+        }
+        Some(survivors)
+    }
+
+    /// A flush that began at `start` was acknowledged.
+    pub fn flushed(&mut self, start: Stamp) {
+        let values = self.blocks.values_mut().flat_map(BTreeMap::values_mut);
+        values.filter(|v| v.write_start > 0 && v.write_end < start).for_each(|v| v.durable = true);
+    }
+
+    /// An undetected rollback may bring a value back from now on, once.
+    pub fn revive(&mut self, block: u64, value: u64, at: Stamp) {
+        self.revived.insert((block, value), at);
+        self.write_begins(block, revived_as(at), at);
+    }
+
     fn value(&mut self, block: u64, value: u64) -> Option<&mut Value> {
-        let values = self.blocks.entry(block).or_insert_with(|| BTreeMap::from([(0, INITIAL)]));
+        let first = || if self.restarted { BTreeMap::new() } else { BTreeMap::from([(0, INITIAL)]) };
+        let values = self.blocks.entry(block).or_insert_with(first);
         values.get_mut(&value)
     }
 
@@ -85,27 +144,20 @@ impl History {
     pub fn write_begins(&mut self, block: u64, value: u64, at: Stamp) {
         self.value(block, 0);
         if let Some(values) = self.blocks.get_mut(&block) {
-            let fresh = Value {
-                write_start: at,
-                write_end: NEVER,
-                first_end: NEVER,
-                last_start: at,
-                reads: 0,
-                abandoned: NEVER,
-                stray: false,
-            };
+            let fresh = Value { write_start: at, write_end: NEVER, first_end: NEVER, last_start: at, ..INITIAL };
             values.entry(value).or_insert(fresh);
         }
     }
 
-    /// An engine that was replaced is given a write.
-    pub fn stray_begins(&mut self, block: u64, value: u64, at: Stamp) {
-        self.strays.push((block, value, at));
+    /// An engine of this epoch, which was replaced, is given a write.
+    pub fn stray_begins(&mut self, block: u64, value: u64, at: Stamp, epoch: u64) {
+        self.strays.push((block, value, at, epoch));
     }
 
-    /// The record was lost and recovered: strays from before may be seen.
-    pub fn record_recovered(&mut self) {
-        for (block, value, at) in std::mem::take(&mut self.strays) {
+    /// The record was lost and recovered from superblocks, the newest of which has `epoch`. Strays of that engine may be seen;
+    /// those of older engines never.
+    pub fn record_recovered(&mut self, epoch: u64) {
+        for (block, value, at, _) in std::mem::take(&mut self.strays).into_iter().filter(|stray| stray.3 >= epoch) {
             self.write_begins(block, value, at);
             if let Some(v) = self.value(block, value) {
                 v.stray = true;
@@ -134,7 +186,13 @@ impl History {
     /// A value that nobody has begun to write by then.
     pub fn read(&mut self, block: u64, value: u64, start: Stamp, end: Stamp) -> Result<(), Contradiction> {
         self.value(block, 0);
-        if let Some(values) = self.blocks.get_mut(&block).filter(|_| self.restarted) {
+        let value = match self.revived.get(&(block, value)) {
+            Some(at) if *at < start => revived_as(*at),
+            Some(at) if *at < end => return Ok(()), // It may have seen the value before or after its revival.
+            _ => value,
+        };
+        let survived = self.survivors.get(&block).is_none_or(|survivors| survivors.contains(&value));
+        if let Some(values) = self.blocks.get_mut(&block).filter(|_| self.restarted && survived) {
             values.entry(value).or_insert(INITIAL);
         }
         match self.value(block, value) {
@@ -143,6 +201,9 @@ impl History {
                 v.last_start = v.last_start.max(start);
                 v.reads += 1;
                 Ok(())
+            }
+            _ if !survived => {
+                Err(Contradiction { block, what: format!("a read returned {value}: a write was lost despite a flush") })
             }
             _ => Err(Contradiction { block, what: format!("a read returned {value}, which nobody wrote there") }),
         }
@@ -253,23 +314,53 @@ mod tests {
         let strayed = || {
             let mut history = History::default();
             acked(&mut history, 7, 2, 3);
-            history.stray_begins(0, 8, 4);
+            history.stray_begins(0, 8, 4, 3);
             history
         };
         let mut history = strayed();
         assert!(history.read(0, 8, 5, 6).is_err(), "the record was not lost");
         let mut history = strayed();
-        history.record_recovered();
+        history.record_recovered(4);
+        assert!(history.read(0, 8, 5, 6).is_err(), "a newer engine has written a superblock");
+        let mut history = strayed();
+        history.record_recovered(3);
         history.read(0, 8, 5, 6).unwrap();
         acked(&mut history, 9, 7, 8);
         history.read(0, 9, 9, 10).unwrap();
         assert_eq!(history.check(), Ok(()));
         let mut history = strayed();
         acked(&mut history, 9, 5, 6);
-        history.record_recovered();
+        history.record_recovered(3);
         assert_eq!(history.check(), Ok(()), "it never took effect");
         history.read(0, 8, 7, 8).unwrap();
         assert!(history.check().is_err(), "an acknowledged write was lost");
+    }
+
+    #[test]
+    fn a_power_loss_undoes_only_writes_that_were_not_flushed() {
+        for (value, survives) in [(0, false), (6, false), (7, true), (8, true), (9, false)] {
+            let mut history = History::default();
+            acked(&mut history, 6, 2, 3);
+            acked(&mut history, 7, 4, 5);
+            history.flushed(6);
+            acked(&mut history, 8, 7, 8);
+            history.restart_after_power_loss(1);
+            history.restart_after_power_loss(1);
+            assert_eq!(history.read(0, value, 9, 10).is_ok(), survives, "value {value}");
+        }
+    }
+
+    #[test]
+    fn a_revived_value_may_come_back_once() {
+        let mut history = History::default();
+        acked(&mut history, 7, 2, 3);
+        acked(&mut history, 8, 4, 5);
+        history.revive(0, 7, 6);
+        history.read(0, 8, 7, 8).unwrap();
+        history.read(0, 7, 9, 10).unwrap();
+        assert_eq!(history.check(), Ok(()));
+        history.read(0, 8, 11, 12).unwrap();
+        assert!(history.check().is_err(), "the replicas differ");
     }
 
     #[test]

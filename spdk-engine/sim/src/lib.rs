@@ -20,12 +20,13 @@
 //! - Nothing is acknowledged by a record that the members' superblocks do not carry (rule 6).
 //! - A record that was rebuilt has a lineage of its own (rule 11).
 //! - What an engine asks of the arbiter waits for nobody else, whether the manager is there or not (rule 23).
-//! - Hosts are made to detach only when every member may have lost its cache (rule 1).
+//! - Hosts are made to detach only when every member may have lost its cache, and flushed writes survive that (rule 1).
 //! - When faults end, everything goes on: all commands are answered, all replicas rebuilt and byte-equal, the close
 //!   is recorded as clean.
 //! - A snapshot that the record names is the same on all members, and a moment of the history (rule 19).
 //! - After a revert hosts find exactly the snapshot, and no replica that missed it contributes anything older ([`revert`]).
 //! - A size that hosts were shown is in the record, on every member, and never taken back (rule 20).
+//! - A replica that was restored to an earlier image is detected, and no other one is reported ([`rollback`]).
 //! - A full replica leaves the in-sync set if, and only if, enough others took the write (rule 27, [`space`]).
 //!
 //! - Nothing is read from a block that has rotten while the engine knows its checksum, and nothing right is refused
@@ -54,6 +55,7 @@ mod model_bug;
 mod replica;
 mod revert;
 mod rng;
+mod rollback;
 mod rot;
 mod shrink;
 mod snapshot;
@@ -61,7 +63,7 @@ mod space;
 mod suspicion;
 mod world;
 
-pub use faults::{Fault, FaultKind};
+pub use faults::{Fault, FaultKind, Restore, Shutdown};
 pub use model_bug::ModelBug;
 pub use rng::Rng;
 pub use shrink::{Shrunk, shrink};

@@ -91,7 +91,7 @@ fn main() -> ExitCode {
     let rate = (args.seeds.end - args.seeds.start) as f64 / began.elapsed().as_secs_f64();
     println!(
         "seeds {}..{}: {failed} failed; {rate:.0} seeds/s; {} commands ({} acknowledged), {} opens, {} lost connections, {} joins, {} swaps of \
-         unknown outcome, {} ended with hosts that must detach, {} records recovered, {} snapshots, {} reverts, {} expansions, {} replicas deleted, {} faults, {} events; {} blocks copied, {} meta writes, {} bits cleared, {} of {} regions inherited, {} blocks rotten, {} reads refused",
+         unknown outcome, {} ended with hosts that must detach, {} records recovered, {} snapshots, {} reverts, {} expansions, {} replicas deleted, {} faults, {} events; {} blocks copied, {} meta writes, {} bits cleared, {} of {} regions inherited, {} blocks rotten, {} reads refused, {} replicas restored, {} rollbacks reported, {} undetected",
         args.seeds.start,
         args.seeds.end,
         total.ops,
@@ -114,7 +114,10 @@ fn main() -> ExitCode {
         total.inherited,
         total.inherited_of,
         total.rotten,
-        total.refused
+        total.refused,
+        total.restores,
+        total.rollbacks_reported,
+        total.escapes
     );
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -140,6 +143,9 @@ fn add(total: &mut Outcome, one: &Outcome) {
     total.inherited_of += one.inherited_of;
     total.rotten += one.rotten;
     total.refused += one.refused;
+    total.restores += one.restores;
+    total.rollbacks_reported += one.rollbacks_reported;
+    total.escapes += one.escapes;
     total.faults.extend(one.faults.iter().copied());
 }
 

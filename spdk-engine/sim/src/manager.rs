@@ -6,13 +6,13 @@
 //! *Phases.* Faults ─▶ Settle (all commands answered, all replicas in sync) ─▶ Verify (every block is read) ─▶ Close
 //! (clean, replicas byte-equal) ─▶ Reopen (read again) ─▶ Done.
 
-use mirror_core::Op;
+use mirror_core::{LegId, Op};
 
-use crate::engine::{Job, Process};
+use crate::engine::{Job, LegState, Process};
 use crate::faults::MS;
 use crate::model_bug::ModelBug;
 use crate::replica::Replica;
-use crate::world::{ENGINES, EngineRef, Event, REPLICAS, ToEngine, World};
+use crate::world::{BLOCKS, ENGINES, EngineRef, Event, REPLICAS, ToEngine, World, replica_id};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Phase {
@@ -156,10 +156,7 @@ impl World {
     /// The engine says that hosts must detach: acknowledged writes may be lost with the power of all members (rule 1).
     /// Hosts start anew and remember nothing. False when that is a violation.
     pub(crate) fn hosts_refused(&mut self, members: &[usize]) -> bool {
-        // Without an instance in its superblock, as before the first engine has written any, nothing proves that it lost
-        // nothing.
-        let names_none = |r: &Replica| r.superblock().is_none_or(|s| s.instance.is_empty());
-        let excused = |r: &Replica| r.media.volatile && (r.starts > 1 || r.meta_unread || names_none(r));
+        let excused = |r: &Replica| r.media.volatile && r.lost_power;
         let spared = members.iter().find(|r| !excused(&self.replicas[**r]));
         if let Some(r) = spared {
             self.fail(format!("hosts must detach although r{r} never lost anything"));
@@ -167,9 +164,44 @@ impl World {
         }
         self.outcome.refusals += 1;
         if !self.breaks(ModelBug::Rule01HostsStay) {
-            self.restart_hosts();
+            self.restart_hosts(|history| history.restart_after_power_loss(BLOCKS));
         }
         true
+    }
+
+    /// An engine acknowledges a write. Once it has resynchronized its members and hosts have detached, their superblocks say that
+    /// no earlier power loss matters any more.
+    pub(crate) fn note_relied_on(&mut self, me: EngineRef) {
+        if !self.replicas.iter().any(|r| r.lost_power) {
+            return;
+        }
+        let Some(process) = self.process_ref(me) else { return };
+        let Job::Serving(core) = &process.job else { return };
+        let status = core.status();
+        let is_current = |(id, leg): &(&LegId, &LegState)| {
+            leg.conn.is_some()
+                && leg.conn == self.replicas[leg.replica].session.map(|(conn, _)| conn)
+                && status.config.in_sync.contains(&replica_id(leg.replica))
+                && !status.lost.contains(id)
+                && !status.leaving.contains(id)
+        };
+        let members: Vec<usize> = process.legs.iter().filter(is_current).map(|(_, leg)| leg.replica).collect();
+        if !status.hosts_must_detach && status.inherited_regions == 0 {
+            members.into_iter().for_each(|r| self.replicas[r].lost_power = false);
+        }
+    }
+
+    /// A replica is rebuilt while hosts are still refused: it has no more than its sources.
+    pub(crate) fn note_rebuilt(&mut self, me: EngineRef, leg: LegId) {
+        let Some(process) = self.process_ref(me) else { return };
+        if let (Job::Serving(core), Some(state)) = (&process.job, process.legs.get(&leg).copied()) {
+            self.replicas[state.replica].lost_power |= core.status().hosts_must_detach;
+        }
+    }
+
+    /// Whether hosts only read back what they have written.
+    pub(crate) fn is_verifying(&self) -> bool {
+        matches!(self.manager.phase, Phase::Verify | Phase::Reverify)
     }
 
     /// An operator has to say which history goes on; the run ends here.
@@ -180,6 +212,7 @@ impl World {
 
     pub(crate) fn closed(&mut self, engine: EngineRef) {
         self.manager.closing = None;
+        self.restore_after_close();
         if self.manager.phase == Phase::Closing && self.manager.active == Some(engine) {
             // A late answer to what was sent before the faults ended may have cost a member: once more.
             let complete = self.arbiter.record.in_sync.len() == REPLICAS;
@@ -218,7 +251,8 @@ impl World {
                 self.read_all();
                 Phase::Verify
             }
-            Phase::Verify if idle && self.is_settled() => {
+            // The record must come to protect the last write without a close.
+            Phase::Verify if idle && self.is_settled() && self.unprotected(&self.arbiter.record).is_none() => {
                 self.close_active();
                 Phase::Closing
             }

@@ -2,11 +2,12 @@
 //!
 //! *What is checked.* Nothing is acknowledged by a record that the members' superblocks do not carry (rule 6). Data of a write is sent only when the bits of its regions are set on the disks of all recorded
 //! members (rules 9 and 18). A bit is cleared only when all members have flushed the region. Only regions whose bit was
-//! set on a member when the engine opened are made equal. With `check_bits` off none of this is looked at: then only
+//! set on a member when the engine opened, or when a member reconnected, are made equal. With `check_bits` off none of this is looked at: then only
 //! what hosts read tells.
 
 use std::sync::Arc;
 
+use mirror_core::meta::Superblock;
 use mirror_core::{CopySlot, Input, IoId, LegError, LegId, MetaOp, MetaUnreadable, OpenInput};
 
 use crate::engine::{COPY_QUEUE_DEPTH, Job};
@@ -29,6 +30,9 @@ impl World {
         if !state.meta {
             return self.fail(format!("{leg:?} has no meta area, but is asked for it"));
         }
+        if let (Some(io), MetaOp::Write { block: 0 | 1, data }) = (io, &op) {
+            process.superblocks.extend(Superblock::decode(data).ok().map(|s| (io, s.checkpoint)));
+        }
         self.outcome.meta_writes += u64::from(matches!(op, MetaOp::Write { .. }));
         self.send_replica(me, state.replica, ToReplica::Meta { conn, epoch, io, leg, op });
     }
@@ -45,6 +49,11 @@ impl World {
         if process.legs.get(&leg).is_none_or(|l| l.conn != Some(conn)) {
             return;
         }
+        let written = io.and_then(|io| process.superblocks.remove(&io)).filter(|_| result.is_ok());
+        if let (Some(checkpoint), Some(state)) = (written, process.legs.get(&leg)) {
+            process.meta_failed.retain(|r| *r != state.replica);
+            process.evidence.insert(replica_id(state.replica), checkpoint);
+        }
         if matches!(result, Err(LegError::Gone)) {
             self.conn_lost(me, conn);
         }
@@ -52,12 +61,16 @@ impl World {
             if matches!(result, Err(LegError::Gone)) {
                 return; // As above.
             }
-            let result = result.map_err(|_| MetaUnreadable);
+            let result = result.map_err(|_| MetaUnreadable).inspect(|slots| self.superblock_read(me, slots));
             return self.feed_opener(me, OpenInput::MetaRead { leg, result });
         };
         match result {
             Err(LegError::Gone) => {}
-            Ok(data) if reads => self.feed_core(me, Input::MetaRead { leg, io, data }),
+            Ok(data) if reads => {
+                self.rots.replays = true; // The superblock of a leg that is back may be what its replay waits for.
+                self.feed_core(me, Input::MetaRead { leg, io, data });
+                self.rots.replays = false;
+            }
             result => self.feed_core(me, Input::LegDone { leg, io, result: result.map(|_| ()) }),
         }
     }
@@ -73,8 +86,9 @@ impl World {
         let (first, last) = geometry.regions_of(lba, blocks);
         for member in self.arbiter.record.in_sync.iter().map(replica_index).filter(|m| !failed.contains(m)) {
             let replica = &self.replicas[member];
+            let keeps_bits = replica.has_meta() && replica.past.image.is_none();
             let bits = replica.bits(&geometry);
-            if let Some(region) = (first..=last).find(|r| replica.has_meta() && !bits.contains(*r)) {
+            if let Some(region) = (first..=last).find(|r| keeps_bits && !bits.contains(*r)) {
                 return self.fail(format!("region {region} is written but its bit is not set on r{member}"));
             }
         }
@@ -90,18 +104,13 @@ impl World {
         }
         let number = config.config_number;
         process.carried = Some(number);
-        let epoch = process.epoch;
         let leaving = core.status().leaving;
         let leaving: Vec<usize> = leaving.iter().filter_map(|l| process.legs.get(l)).map(|l| l.replica).collect();
         let stays = |r: &usize| !leaving.contains(r);
         let members: Vec<usize> = config.in_sync.iter().map(replica_index).filter(stays).collect();
-        // What a replica went through after a newer engine fenced it is not this engine's, which may pass on old answers.
-        // One that a swap took out of which the engine has not heard yet may be deleted already.
-        let record = &self.arbiter.record;
-        let newer = record.config_number > number;
-        let members = members.into_iter().filter(|r| !newer || record.in_sync.contains(&replica_id(*r)));
-        let members: Vec<usize> = members.collect();
-        let carries = |r: &Replica| r.epoch > epoch || r.superblock().is_some_and(|s| s.record.config_number >= number);
+        // The engine may pass on old answers of a replica that has been deleted or restored since.
+        let carries =
+            |r: &Replica| r.past.image.is_some() || r.superblock().is_some_and(|s| s.record.config_number >= number);
         let without = members.iter().find(|m| self.replicas[**m].has_meta() && !carries(&self.replicas[**m]));
         if let Some(member) = without {
             self.fail(format!("{me:?} acknowledges by configuration {number}, which r{member} does not carry"));
@@ -116,7 +125,7 @@ impl World {
             return; // The copy of a rebuild, the repair of a failed write, or that of a block that has rotten.
         }
         let (first, last) = layout().regions_of(lba, blocks);
-        if let Some(region) = (first..=last).find(|r| !process.inherited.contains(*r)) {
+        if let Some(region) = (first..=last).find(|r| !process.inherited.contains(r)) {
             self.fail(format!("region {region} is made equal but its bit was set on no member"));
         }
     }

@@ -37,5 +37,7 @@ mirror_core::planted_bugs! {
         Rule22OldHeadDeletedAtOnce,
         /// Engines have the manager swap for them, which may be away.
         Rule23ManagerSwaps,
+        /// The agent does not copy confirmed checkpoints to the membership record while the volume is open.
+        Rule24RecordNotRefreshed,
     }
 }

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use mirror_core::meta::{
     Geometry, META_BLOCK_BYTES, RegionBits, SUPERBLOCK_SLOTS, Superblock, decode_bits, newest_superblock,
 };
-use mirror_core::{EngineInstance, Epoch, HeadId, LegError, MetaOp, Op, ReplicaFacts, SnapshotId};
+use mirror_core::{Checkpoint, EngineInstance, Epoch, HeadId, LegError, MetaOp, Op, ReplicaFacts, SnapshotId};
 
 use crate::disk::Disk;
 use crate::model_bug::ModelBug;
 use crate::revert::{Serve, SpareHead};
 use crate::rng::Rng;
+use crate::rollback::Past;
 use crate::space::Shortage;
 use crate::world::{ConnId, EngineRef, layout};
 
@@ -66,8 +67,9 @@ pub(crate) struct Replica {
     pub(crate) starts: u32,
     /// The meta area; empty when the replica has none.
     pub(crate) meta: Vec<u8>,
-    /// Its meta area could not be read once.
-    pub(crate) meta_unread: bool,
+    /// It may lack acknowledged writes: its machine has lost power since an engine last relied on it.
+    pub(crate) lost_power: bool,
+    pub(crate) past: Past,
     /// Regions written since the last flush.
     pub(crate) unflushed: BTreeSet<u32>,
     pub(crate) epoch: Epoch,
@@ -105,7 +107,8 @@ impl Replica {
             heads: BTreeMap::new(),
             starts: 1,
             meta: vec![0; usize::try_from(meta_blocks).unwrap_or(0) * META_BLOCK_BYTES],
-            meta_unread: false,
+            lost_power: false,
+            past: Past::default(),
             unflushed: BTreeSet::new(),
             epoch: Epoch(0),
             instance: None,
@@ -149,9 +152,7 @@ impl Replica {
             Op::Read if now < self.read_errors_until => Err(LegError::Media),
             Op::Read => Ok(self.media.read(from, to - from)),
             Op::Flush => {
-                self.unflushed.clear();
-                self.media.flush();
-                self.snapshots.values_mut().for_each(Disk::flush);
+                self.flush();
                 Ok(Vec::new())
             }
             Op::Write { .. } | Op::Unmap | Op::WriteZeroes => {
@@ -188,6 +189,16 @@ impl Replica {
         result
     }
 
+    pub(crate) fn flush(&mut self) {
+        self.unflushed.clear();
+        self.media.flush();
+        self.snapshots.values_mut().for_each(Disk::flush);
+    }
+
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint::of(self.superblock().as_ref())
+    }
+
     /// Its newest superblock.
     pub(crate) fn superblock(&self) -> Option<Superblock> {
         newest_superblock(self.meta.get(..SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES)?)
@@ -199,6 +210,7 @@ impl Replica {
         self.attaching.clear();
         self.disk.clear();
         self.meta.fill(0);
+        self.past.rewind(Checkpoint::default());
         self.snapshots.clear();
         self.head = None;
         self.heads.clear();
@@ -210,13 +222,14 @@ impl Replica {
     /// What it tells of itself to whoever promotes or attaches.
     pub(crate) fn facts(&self) -> ReplicaFacts {
         let instance = format!("start-{}", self.starts);
-        ReplicaFacts { meta: self.has_meta(), volatile: self.media.volatile, instance }
+        ReplicaFacts { meta: self.has_meta(), volatile: self.media.volatile, ignores_flush: false, instance }
     }
 
     /// The machine loses power: the process dies, and what was cached is gone.
     pub(crate) fn lose_power(&mut self, rng: &mut Rng) {
         self.crash(rng);
         self.starts += 1;
+        self.lost_power = true;
         self.media.lose_power(rng);
         self.heads_lose_power(rng);
         for snapshot in self.snapshots.values_mut() {
@@ -237,10 +250,7 @@ impl Replica {
     /// Executes an I/O on the meta area whose time is over. Reads return bytes.
     pub(crate) fn execute_meta(&mut self, op: &MetaOp, now: u64, rng: &mut Rng) -> Result<Arc<[u8]>, LegError> {
         match op {
-            MetaOp::Read { .. } if now < self.read_errors_until => {
-                self.meta_unread = true;
-                Err(LegError::Media)
-            }
+            MetaOp::Read { .. } if now < self.read_errors_until => Err(LegError::Media),
             MetaOp::Read { block, blocks } => {
                 let from = usize::try_from(*block).unwrap_or(usize::MAX).saturating_mul(META_BLOCK_BYTES);
                 let bytes = self.meta.get(from..from + *blocks as usize * META_BLOCK_BYTES);
@@ -268,6 +278,9 @@ impl Replica {
             {
                 place.copy_from_slice(sector);
             }
+        }
+        if block < SUPERBLOCK_SLOTS && self.past.image.is_some_and(|image| image < self.checkpoint()) {
+            self.past.image = None;
         }
     }
 

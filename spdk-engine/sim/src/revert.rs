@@ -18,12 +18,13 @@ use std::collections::BTreeSet;
 use mirror_core::heads::{Over, Spare, change_over, may_go};
 use mirror_core::meta::Superblock;
 use mirror_core::{
-    Config, EngineInstance, Epoch, Head, HeadId, Input, ReplicaId, RevertError, SnapshotId, TreeVersion,
+    Checkpoint, Config, EngineInstance, Epoch, Head, HeadId, Input, ReplicaId, RevertError, SnapshotId, TreeVersion,
 };
 
 use crate::disk::Disk;
 use crate::engine::Job;
 use crate::faults::MS;
+use crate::history::History;
 use crate::model_bug::ModelBug;
 use crate::replica::Replica;
 use crate::rng::Rng;
@@ -41,10 +42,12 @@ const DETACH_NS: u64 = 300 * MS;
 pub(crate) struct Serve {
     pub(crate) head: Option<Head>,
     pub(crate) member: bool,
+    /// The replica's checkpoint in the record.
+    pub(crate) confirmed: Option<Checkpoint>,
 }
 
 /// A head that a replica has beside the one that it serves.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct SpareHead {
     disk: Disk,
     of: Spare,
@@ -100,7 +103,8 @@ impl Replica {
     /// Serves the head that a promote names. False when it cannot.
     pub(crate) fn change_over(&mut self, serve: &Serve, epoch: Epoch, hasty: bool) -> bool {
         let wanted = serve.head.as_ref().map(|h| h.id.clone());
-        match change_over(self.head.as_ref(), wanted.as_ref(), self.heads.contains_key(&wanted), serve.member) {
+        let member = serve.member && serve.confirmed.is_none_or(|confirmed| confirmed <= self.checkpoint());
+        match change_over(self.head.as_ref(), wanted.as_ref(), self.heads.contains_key(&wanted), member) {
             Over::Stays => {}
             Over::Refused => return false,
             Over::Renames => self.head = wanted,
@@ -291,7 +295,7 @@ impl World {
             return self.fail(format!("{me:?} serves {head:?} again after hosts have used {:?}", self.reverts.head));
         }
         self.trace(|| format!("hosts find {head:?}"));
-        self.restart_hosts();
+        self.restart_hosts(History::restart);
         if let Some(blocks) = head.as_ref().filter(|_| !back).and_then(|h| self.snapshot_blocks(&h.of)) {
             for (block, value) in (0..BLOCKS).zip(blocks) {
                 let (from, to) = (self.stamp(), self.stamp());
@@ -312,7 +316,8 @@ impl World {
         let (epoch, wanted) = (process.epoch, head.as_ref().map(|h| h.id.clone()));
         let recorded = &self.arbiter.record.in_sync;
         let members = core.config().in_sync.intersection(recorded).map(replica_index);
-        let other = |r: &usize| self.replicas[*r].epoch == epoch && self.replicas[*r].head != wanted;
+        let kept = |replica: &Replica| replica.epoch == epoch && replica.past.image.is_none();
+        let other = |r: &usize| kept(&self.replicas[*r]) && self.replicas[*r].head != wanted;
         if let Some(r) = members.filter(|_| self.scenario.check_bits).find(other) {
             self.fail(format!("{me:?} serves head {wanted:?}, but member r{r} has {:?}", self.replicas[r].head));
         }
@@ -328,7 +333,7 @@ impl World {
         let Some(blocks) = self.snapshot_blocks(&head.of) else {
             return self.fail(format!("the volume is reverted to {}, which was never recorded", head.of));
         };
-        for r in after.in_sync.iter().map(replica_index) {
+        for r in after.in_sync.iter().map(replica_index).filter(|r| self.replicas[*r].past.image.is_none()) {
             match self.replicas[r].heads.get(&Some(head.id.clone())) {
                 None => return self.fail(format!("head {} is recorded, but member r{r} has not prepared it", head.id)),
                 Some(spare) if spare.disk.blocks() != blocks => {

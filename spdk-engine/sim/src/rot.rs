@@ -163,7 +163,7 @@ impl World {
                 && op.lba < lba + u64::from(blocks)
                 && lba < op.lba + u64::from(op.blocks)
         };
-        if self.rots.replays && self.ops.values().any(zeroes) {
+        if (self.rots.replays && self.ops.values().any(zeroes)) || self.rollbacks.checksums_ahead {
             return;
         }
         if self.process(me).is_some_and(|p| !p.rotten.contains(&(leg, lba))) {

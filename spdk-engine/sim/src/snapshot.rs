@@ -220,7 +220,10 @@ impl World {
         let Some(last) = &record.tree.last else { return };
         let Some(asked) = self.snapshots.asked.remove(&last.id) else { return };
         self.outcome.snapshots += 1;
-        let holders: BTreeSet<usize> = record.in_sync.iter().map(replica_index).collect();
+        // One that is restored right after it took the snapshot has lost it again.
+        let kept =
+            |r: &usize| self.replicas[*r].past.image.is_none() || self.replicas[*r].snapshots.contains_key(&last.id);
+        let holders: BTreeSet<usize> = record.in_sync.iter().map(replica_index).filter(kept).collect();
         if let Some(r) = holders.iter().find(|r| !self.replicas[**r].snapshots.contains_key(&last.id)) {
             return self.fail(format!("snapshot {} is recorded, but member r{r} has not taken it", last.id));
         }

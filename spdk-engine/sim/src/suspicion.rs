@@ -25,7 +25,13 @@ pub(crate) struct Losses {
 
 impl Losses {
     pub(crate) fn lost(&mut self, replica: usize, now: u64) {
-        self.lost.insert(replica, now);
+        let since = self.lost.entry(replica).or_insert(now);
+        *since = now.min(*since);
+    }
+
+    /// Whether the leg has a connection that counts.
+    fn reaches(&self, leg: &LegState) -> bool {
+        leg.conn.is_some() && !self.lost.contains_key(&leg.replica)
     }
 
     /// A connection to `replica` is there; `alone` when no member had one.
@@ -70,7 +76,7 @@ impl World {
         let Some(process) = self.process_ref(me) else { return false };
         let Job::Serving(core) = &process.job else { return false };
         let members: Vec<usize> = core.config().in_sync.iter().map(replica_index).collect();
-        !process.legs.values().any(|l| l.conn.is_some() && members.contains(&l.replica))
+        !process.legs.values().any(|l| process.losses.reaches(l) && members.contains(&l.replica))
     }
 
     /// A replica became a member, perhaps while no other one was reached.
@@ -80,7 +86,7 @@ impl World {
         let Job::Serving(core) = &process.job else { return };
         let in_sync = &core.config().in_sync;
         let reached = |(id, leg): (&LegId, &LegState)| {
-            *id != joiner && leg.conn.is_some() && in_sync.contains(&replica_id(leg.replica))
+            *id != joiner && process.losses.reaches(leg) && in_sync.contains(&replica_id(leg.replica))
         };
         if !process.legs.iter().any(reached) {
             process.losses.restart(now);
@@ -116,7 +122,8 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         let stay = core.config().in_sync.iter().map(replica_index).collect();
-        if reason != DropReason::Lost {
+        // One that has reconnected too late to stay is not gone.
+        if reason != DropReason::Lost || process.legs.values().any(|l| l.replica == replica && l.conn.is_some()) {
             process.losses.asked.remove(&replica);
             process.losses.unwanted.remove(&replica);
         } else if process.losses.left(replica, &stay, now) {

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 use mirror_core::{
-    Config, ConfigNumber, ConfigVersion, EngineInstance, Epoch, Head, HeadId, HostId, HostResult, IoId, LegError,
-    LegId, Lineage, MetaOp, Op, RaisedInVain, ReplicaFacts, ReplicaId, SnapshotId, SwapId, SwapOutcome,
+    Checkpoints, Config, ConfigNumber, ConfigVersion, EngineInstance, Epoch, Head, HeadId, HostId, HostResult, IoId,
+    LegError, LegId, Lineage, MetaOp, Op, RaisedInVain, ReplicaFacts, ReplicaId, SnapshotId, SwapId, SwapOutcome,
 };
 
 use mirror_core::meta::{Geometry, SumsArea};
@@ -22,13 +22,14 @@ use crate::client::{Client, ClientOp, DEPTH_MAX};
 use crate::delta::Changes;
 use crate::engine::Node;
 use crate::expand::Sizes;
-use crate::faults::{Fault, FaultKind, MS, draw};
+use crate::faults::{Fault, FaultKind, MS, Restore, draw};
 use crate::history::{FIRST_STAMP, History, Stamp};
 use crate::manager::Manager;
 use crate::model_bug::ModelBug;
 use crate::replica::{Admission, Attach, DiskIo, Replica};
 use crate::revert::{Reverts, Serve};
 use crate::rng::Rng;
+use crate::rollback::{Image, Rollbacks};
 use crate::rot::{Rots, SUM_BLOCKS, cured};
 use crate::snapshot::Snapshots;
 
@@ -137,6 +138,12 @@ pub struct Outcome {
     pub capacity_exceeded: u32,
     /// Replicas that left the in-sync set for lack of space.
     pub left_for_space: u32,
+    /// Replicas that were restored to an earlier image.
+    pub restores: u32,
+    /// Rollbacks that an opener or a core reported.
+    pub rollbacks_reported: u32,
+    /// Times that an engine used a restored replica, because no evidence against it existed yet.
+    pub escapes: u32,
     /// Events handled.
     pub events: u64,
 }
@@ -205,6 +212,7 @@ pub(crate) enum ToReplica {
 pub(crate) enum ToArbiter {
     Read,
     Swap { swap: SwapId, expect: ConfigVersion, next: Box<Config> },
+    Checkpoints { record: Box<Config> },
 }
 
 #[derive(Debug, Clone)]
@@ -233,6 +241,9 @@ pub(crate) enum ToEngine {
         config: Config,
     },
     RecordTimeout,
+    CheckpointsRecorded {
+        checkpoints: Checkpoints,
+    },
     Swapped {
         swap: SwapId,
         outcome: SwapOutcome,
@@ -345,6 +356,11 @@ pub(crate) enum Event {
         replica: usize,
         until: u64,
     },
+    /// An operator restores replicas.
+    Restore {
+        images: Vec<Image>,
+        restore: Restore,
+    },
     EndOfFaults,
     Phase,
 }
@@ -398,6 +414,7 @@ pub(crate) struct World {
     pub(crate) reverts: Reverts,
     pub(crate) sizes: Sizes,
     pub(crate) rots: Rots,
+    pub(crate) rollbacks: Rollbacks,
     pub(crate) outcome: Outcome,
     pub(crate) faults_over: bool,
     cut_until: [[u64; REPLICAS]; ENGINES],
@@ -473,6 +490,7 @@ impl World {
             size_blocks: sizes.shown(),
             clean: true,
             tree: Default::default(),
+            checkpoints: Checkpoints::new(),
         };
         let depth = usize::try_from(rng.range(1, DEPTH_MAX + 1)).unwrap_or(1);
         // Faults have a source of their own, so that a run with some of them left out differs in nothing else.
@@ -502,6 +520,7 @@ impl World {
             snapshots: Snapshots::new(scenario.seed),
             sizes,
             rots: Rots::new(scenario.seed),
+            rollbacks: Rollbacks::default(),
             reverts: Reverts::new(scenario.seed),
             outcome: Outcome { faults: faults.clone(), ..Outcome::default() },
             faults_over: false,
@@ -647,6 +666,7 @@ impl World {
             Event::Resume { node } => self.resume(node),
             Event::Recover => self.recover_step(),
             Event::Delete { replica, until } => self.delete_step(replica, until),
+            Event::Restore { images, restore } => self.shut_down_and_restore(images, restore),
             Event::EndOfFaults => self.end_of_faults(),
             Event::Phase => self.phase_step(),
         }
@@ -759,6 +779,10 @@ impl World {
                 self.trace(|| format!("r{r} cannot serve {:?}", attach.serve));
                 continue; // As good as away.
             }
+            if self.replicas[r].past.image.is_some() {
+                // Its agent expands a replica that is smaller than the record says.
+                self.make_room(r, self.arbiter.record.size_blocks);
+            }
             if let Some(conn) = attach.conn {
                 self.replicas[r].session = Some((conn, attach.from));
             }
@@ -815,6 +839,10 @@ impl World {
                 Some(config) => ToEngine::Record { config },
                 None => return,
             },
+            ToArbiter::Checkpoints { record } if self.arbiter.record_checkpoints(&record) => {
+                ToEngine::CheckpointsRecorded { checkpoints: record.checkpoints }
+            }
+            ToArbiter::Checkpoints { .. } => return,
             ToArbiter::Swap { swap, expect, next } => match self.swap(&expect, Config::clone(&next)) {
                 Ok(None) => return,
                 Ok(Some(outcome)) => {
@@ -876,6 +904,7 @@ impl World {
             FaultKind::ReadErrors(r) => self.replicas[r].read_errors_until = until,
             FaultKind::Full(r) => self.replicas[r].full_until = until,
             FaultKind::OutOfSpace { replicas, copy_on_write } => self.run_out_of_space(replicas, copy_on_write, until),
+            FaultKind::Restore(restore) => self.take_images(restore, fault.for_ns),
             FaultKind::Delete(r) => {
                 if let Some(active) = self.manager.active {
                     self.post(0, Event::Engine { to: active, body: ToEngine::Remove { replica: r } });
@@ -916,7 +945,7 @@ impl World {
         later(700, 800, 0, FaultKind::EngineCrash);
     }
 
-    fn crash_replica(&mut self, r: usize, for_ns: u64, power: bool) {
+    pub(crate) fn crash_replica(&mut self, r: usize, for_ns: u64, power: bool) {
         if !self.replicas[r].up {
             // Its process is down; the machine may lose power all the same.
             if power {

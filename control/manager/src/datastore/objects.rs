@@ -1,9 +1,11 @@
 //! Objects in the snapshot: what watches and answers tell, in the right order.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use addax_api::ObjectMeta;
+use addax_api::volume::VolumeState;
+use addax_api::{ObjectMeta, Volume};
 use addax_plan::action::{CallTarget, Key, Kind};
 use addax_plan::observed::Observed;
 use addax_plan::related;
@@ -39,12 +41,30 @@ fn slim<K: Stored>(mut object: K) -> Arc<K> {
     Arc::new(object.clone())
 }
 
+/// A volume that is being written records its checkpoints every 5 seconds (rule 24). No plan depends on them while the volume
+/// is attached, so such an update is stored without a reconcile.
+fn differs_only_in_checkpoints(old: &dyn Any, new: &dyn Any) -> bool {
+    let (Some(old), Some(new)) = (old.downcast_ref::<Volume>(), new.downcast_ref::<Volume>()) else { return false };
+    let mut expected = old.clone();
+    let attached = expected.status.as_mut().filter(|status| status.state == VolumeState::Attached);
+    let recorded = new.status.as_ref().and_then(|status| status.config.as_ref());
+    let (Some(config), Some(recorded)) = (attached.and_then(|status| status.config.as_mut()), recorded) else {
+        return false;
+    };
+    let advanced = std::mem::replace(&mut config.checkpoints, recorded.checkpoints.clone()) != recorded.checkpoints;
+    expected.metadata.resource_version.clone_from(&new.metadata.resource_version);
+    advanced && expected == *new
+}
+
 impl Datastore {
     /// The watch tells a new or changed object.
     pub fn watched<K: Stored>(&self, object: K) {
         self.change::<K>(&object.name_any(), |state| {
             state.advance::<K>(version(object.meta()));
-            state.put(slim(object), Source::Watch)
+            let object = slim(object);
+            let known = K::table(&state.observed).get(&object.name_any());
+            let is_silent = known.is_some_and(|known| differs_only_in_checkpoints(known, &*object));
+            state.put(object, Source::Watch) && !is_silent
         });
     }
 
@@ -231,6 +251,21 @@ mod tests {
 
     fn version_here(store: &Datastore, name: &str) -> Option<u64> {
         store.read(|observed| observed.volumes.get(name).map(|object| version(&object.metadata)))
+    }
+
+    #[test]
+    fn only_new_checkpoints_of_an_attached_volume_need_no_reconcile() {
+        let at = |version: u64, state: &str, epoch: u64| {
+            let config = serde_json::json!({
+                "lineage": "l", "epoch": epoch, "configNumber": 1, "inSync": ["r"], "minInSync": 1, "size": 1 << 20,
+                "checkpoints": { "r": { "epoch": 1, "sequence": version } },
+            });
+            let status = serde_json::from_value(serde_json::json!({ "state": state, "config": config })).unwrap();
+            Volume { status: Some(status), ..volume("v", version) }
+        };
+        assert!(differs_only_in_checkpoints(&at(1, "attached", 1), &at(2, "attached", 1)));
+        assert!(!differs_only_in_checkpoints(&at(1, "attached", 1), &at(2, "attached", 2)));
+        assert!(!differs_only_in_checkpoints(&at(1, "detached", 1), &at(2, "detached", 1)));
     }
 
     #[test]

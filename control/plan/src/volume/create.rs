@@ -95,6 +95,7 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
         size: replicas.iter().map(|name| pass.replicas[name].spec.size).fold(pass.new.spec.size, i64::min),
         clean: true,
         snapshots: Default::default(),
+        checkpoints: Default::default(),
     };
     let generation = pass.settings.recovery_generation;
     let status = pass.status();

@@ -8,7 +8,8 @@
 //! `PUT` was sent whose outcome is not known, the answer is `Unknown`: that request may still be queued somewhere.
 //!
 //! *Many volumes* lose a replica at the same moment when a node dies. At most [`REQUESTS_MAX`] requests are under way at a time:
-//! each needs a connection, and making a thousand of them takes longer than what is asked.
+//! each needs a connection, and making a thousand of them takes longer than what is asked. Updates of checkpoints
+//! have a limit of their own, [`CHECKPOINT_REQUESTS_MAX`], so that a membership update never queues behind them.
 //!
 //! *When things fail.* Answers of the server that refuse the request (4xx) prove that it was not carried out. Timeouts,
 //! broken connections and 5xx prove nothing.
@@ -28,11 +29,13 @@ use serde_json::json;
 
 use super::{
     Arbiter, Concluded, Conclusion, History, Judgement, READ_DEADLINE, SWAP_DEADLINE, config_to_record, judge,
-    record_to_config,
+    judge_checkpoints, record_to_config,
 };
 
 /// Requests that are under way at a time.
 pub const REQUESTS_MAX: usize = 32;
+/// Requests for updates of checkpoints that are under way at a time.
+const CHECKPOINT_REQUESTS_MAX: usize = 8;
 
 /// See the module.
 #[derive(Clone)]
@@ -40,6 +43,7 @@ pub struct KubeArbiter {
     volumes: Api<DynamicObject>,
     replicas: Api<DynamicObject>,
     turns: Arc<Semaphore>,
+    checkpoint_turns: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for KubeArbiter {
@@ -62,6 +66,7 @@ impl KubeArbiter {
             volumes: api(ApiResource::erase::<Volume>(&())),
             replicas: api(ApiResource::erase::<addax_api::Replica>(&())),
             turns: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            checkpoint_turns: Arc::new(Semaphore::new(CHECKPOINT_REQUESTS_MAX)),
         }
     }
 
@@ -115,12 +120,12 @@ impl KubeArbiter {
         let Ok((mut object, current)) = self.get(volume).await else {
             return Attempt::Settled(SwapOutcome::Unknown);
         };
-        match judge(&current, expect, next) {
+        let next = match judge(&current, expect, next) {
             Judgement::Done => return Attempt::Settled(SwapOutcome::Committed),
             Judgement::Refuse => return Attempt::Settled(SwapOutcome::Refused { current }),
-            Judgement::Write => {}
-        }
-        let Ok(record) = serde_json::to_value(keep_order(&object, config_to_record(next))) else {
+            Judgement::Write(next) => next,
+        };
+        let Ok(record) = serde_json::to_value(keep_order(&object, config_to_record(&next))) else {
             return Attempt::Settled(SwapOutcome::Unknown);
         };
         object.data["status"]["config"] = record;
@@ -140,6 +145,26 @@ impl KubeArbiter {
 }
 
 impl KubeArbiter {
+    /// One attempt to record checkpoints; `None` after a conflict with another writer of the object.
+    async fn record_checkpoints_once(&self, volume: &str, of: &Config) -> Option<Concluded> {
+        let Ok((mut object, current)) = self.get(volume).await else { return Some(Concluded::Unknown) };
+        let next = match judge_checkpoints(&current, of) {
+            Judgement::Done => return Some(Concluded::Done),
+            Judgement::Refuse => return Some(Concluded::Refused),
+            Judgement::Write(next) => next,
+        };
+        object.data["status"]["config"]["checkpoints"] = json!(config_to_record(&next).checkpoints);
+        let _turn = self.turns.acquire().await;
+        match self.volumes.replace_status(volume, &PostParams::default(), &object).await {
+            Ok(_) => Some(Concluded::Done),
+            Err(kube::Error::Api(status)) if status.code == 409 => None,
+            Err(error) => {
+                tracing::warn!(volume, %error, "checkpoints may not have been recorded");
+                Some(Concluded::Unknown)
+            }
+        }
+    }
+
     /// One attempt to conclude; `None` after a conflict with another writer of the object.
     async fn conclude_once(
         &self,
@@ -259,6 +284,18 @@ impl Arbiter for KubeArbiter {
         Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(SwapOutcome::Unknown) })
     }
 
+    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, Concluded> {
+        let background = Self { turns: self.checkpoint_turns.clone(), ..self.clone() };
+        let attempts = async move {
+            loop {
+                if let Some(concluded) = background.record_checkpoints_once(volume, of).await {
+                    return concluded;
+                }
+            }
+        };
+        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(Concluded::Unknown) })
+    }
+
     fn read_history<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<History, RecordError>> {
         Box::pin(async move { history_of(volume, &self.object(volume).await?) })
     }
@@ -362,6 +399,7 @@ mod tests {
             size: 1 << 20,
             clean: false,
             snapshots: Default::default(),
+            checkpoints: Default::default(),
         };
         volume.status = Some(VolumeStatus { config: Some(record), ..VolumeStatus::default() });
         volumes.replace_status("v", &PostParams::default(), &volume).await.unwrap();

@@ -13,7 +13,7 @@ use addax_api::access::Reservations;
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
 
-use super::{Arbiter, Concluded, Conclusion, History, Judgement, judge};
+use super::{Arbiter, Concluded, Conclusion, History, Judgement, judge, judge_checkpoints};
 
 /// How the next swap goes wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl MemoryArbiter {
         self.lock().records.get(volume).map(|(_, config)| config.clone())
     }
 
-    /// All records that were ever committed, in order.
+    /// All records that were ever committed, in order, without updates of their checkpoints.
     pub fn history(&self, volume: &str) -> Vec<Config> {
         let store = self.lock();
         store.history.iter().filter(|(name, _)| name == volume).map(|(_, config)| config.clone()).collect()
@@ -114,23 +114,23 @@ impl Store {
         let Some((version, current)) = self.records.get(volume).cloned() else {
             return SwapOutcome::Unknown;
         };
-        match judge(&current, expect, next) {
+        let next = match judge(&current, expect, next) {
             Judgement::Done => return SwapOutcome::Committed,
             Judgement::Refuse => return SwapOutcome::Refused { current },
-            Judgement::Write => {}
-        }
+            Judgement::Write(next) => *next,
+        };
         match self.faults.pop_front() {
             None => {
-                self.write(volume, next.clone());
+                self.write(volume, next);
                 SwapOutcome::Committed
             }
             Some(Fault::Lost) => SwapOutcome::Unknown,
             Some(Fault::CommittedSilently) => {
-                self.write(volume, next.clone());
+                self.write(volume, next);
                 SwapOutcome::Unknown
             }
             Some(Fault::Held) => {
-                self.held.push((volume.to_owned(), version, next.clone()));
+                self.held.push((volume.to_owned(), version, next));
                 SwapOutcome::Unknown
             }
         }
@@ -154,6 +154,22 @@ impl Arbiter for MemoryArbiter {
 
     fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome> {
         Box::pin(async move { self.lock().swap(volume, expect, next) })
+    }
+
+    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, Concluded> {
+        Box::pin(async move {
+            let mut store = self.lock();
+            let away = store.away;
+            let Some((version, current)) = store.records.get_mut(volume).filter(|_| !away) else {
+                return Concluded::Unknown;
+            };
+            match judge_checkpoints(current, of) {
+                Judgement::Refuse => return Concluded::Refused,
+                Judgement::Done => {}
+                Judgement::Write(next) => (*version, *current) = (*version + 1, *next),
+            }
+            Concluded::Done
+        })
     }
 
     fn read_history<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<History, RecordError>> {
@@ -235,6 +251,7 @@ mod tests {
             size: 1 << 20,
             clean: false,
             snapshots: Default::default(),
+            checkpoints: Default::default(),
         };
         record_to_config(&record).unwrap()
     }
@@ -251,6 +268,25 @@ mod tests {
         assert_eq!(arbiter.swap("v", &base.version(), &leave).await, SwapOutcome::Committed);
         assert_eq!(arbiter.release(), 0);
         assert_eq!(arbiter.get("v").unwrap(), leave);
+    }
+
+    #[tokio::test]
+    async fn rule_24_checkpoints_only_rise_and_do_not_disturb_membership_updates() {
+        let at = |sequence| mirror_core::Checkpoint { epoch: mirror_core::Epoch(1), sequence };
+        let with = |record: Config, sequence| Config {
+            checkpoints: record.in_sync.iter().map(|replica| (replica.clone(), at(sequence))).collect(),
+            ..record
+        };
+        let (arbiter, base, leave) = (MemoryArbiter::default(), config(1, &["a", "b"]), with(config(2, &["a"]), 3));
+        arbiter.put("v", base.clone());
+        assert_eq!(arbiter.record_checkpoints("v", &with(base.clone(), 7)).await, Concluded::Done);
+        for _ in 0..2 {
+            assert_eq!(arbiter.swap("v", &base.version(), &leave).await, SwapOutcome::Committed);
+            assert_eq!(arbiter.record_checkpoints("v", &with(base.clone(), 5)).await, Concluded::Done);
+            assert_eq!(arbiter.get("v").unwrap(), with(leave.clone(), 7));
+        }
+        let other = Config { engine_instance: mirror_core::EngineInstance::new("other").unwrap(), ..with(base, 9) };
+        assert_eq!(arbiter.record_checkpoints("v", &other).await, Concluded::Refused);
     }
 
     #[tokio::test]

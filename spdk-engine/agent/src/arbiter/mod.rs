@@ -7,6 +7,9 @@
 //! sending of it; `Refused` only together with the record that was read *and* when nothing that was sent for this call
 //! can still be committed; everything else is `Unknown`. No call takes longer than [`SWAP_DEADLINE`].
 //!
+//! *Checkpoints* (rule 24) rise without a change of the record's version. No write lowers the checkpoint of a replica that stays in
+//! sync, except a recovery.
+//!
 //! *Beside swaps* there is [`Arbiter::conclude`], by which a recovery puts a record where there is none, or one of a new lineage
 //! in the place of another, together with its account and the list of replicas that were set aside: all of it or nothing. And a volume's
 //! reservations are kept beside its record, fenced by it.
@@ -21,7 +24,8 @@ mod record;
 pub use self::kube::KubeArbiter;
 pub use memory::{Fault, MemoryArbiter};
 pub use record::{
-    RecordParseError, block_size, config_to_mirror, config_to_record, mirror_to_config, record_to_config,
+    RecordParseError, block_size, checkpoint_from_api, checkpoint_to_api, config_to_mirror, config_to_record,
+    mirror_to_config, record_to_config,
 };
 
 use std::time::Duration;
@@ -46,6 +50,9 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
 
     /// Replaces a volume's record by `next` if it has the version `expect`.
     fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome>;
+
+    /// Merges the checkpoints of an engine's record into the volume's. `Refused` when the record belongs to another engine.
+    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, Concluded>;
 
     /// Reads a volume's record, which may be absent, with what operators did to it; `NotFound` without the volume.
     fn read_history<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<History, RecordError>>;
@@ -125,8 +132,8 @@ impl Conclusion {
 /// What to do with a record that was read, on the way to `next`.
 #[derive(Debug, PartialEq, Eq)]
 enum Judgement {
-    /// It is what was expected: write.
-    Write,
+    /// It is what was expected: write this.
+    Write(Box<Config>),
     /// It is `next` already: an earlier sending of this proposal was committed.
     Done,
     /// It is something else.
@@ -136,11 +143,23 @@ enum Judgement {
 /// Compares the record with what a swap expects. Only one engine instance writes within an epoch, and its agent sends
 /// one proposal at a time, so a record equal to `next` was written by an earlier sending of the same proposal.
 fn judge(current: &Config, expect: &ConfigVersion, next: &Config) -> Judgement {
-    if current == next {
+    let mut next = next.clone();
+    next.keep_checkpoints(current);
+    if *current == next {
         Judgement::Done
     } else if current.version() == *expect {
-        Judgement::Write
+        Judgement::Write(Box::new(next))
     } else {
         Judgement::Refuse
     }
+}
+
+/// Compares the record with that of an engine whose checkpoints are to be recorded.
+fn judge_checkpoints(current: &Config, of: &Config) -> Judgement {
+    if current.engine_instance != of.engine_instance {
+        return Judgement::Refuse;
+    }
+    let mut next = current.clone();
+    next.keep_checkpoints(of);
+    judge(current, &current.version(), &next)
 }

@@ -6,12 +6,12 @@
 //! *When things fail.* [`RecordParseError`] names the field and its value.
 
 use mirror_core::{
-    Config, ConfigNumber, EngineInstance, Epoch, Head, HeadId, LastSnapshot, Lineage, ReplicaId, SnapshotId, Tree,
-    TreeVersion,
+    Checkpoint, Config, ConfigNumber, EngineInstance, Epoch, Head, HeadId, LastSnapshot, Lineage, ReplicaId,
+    SnapshotId, Tree, TreeVersion,
 };
 
 use addax_api::VolumeConfig;
-use addax_api::volume::SnapshotTree;
+use addax_api::volume::{self as api, SnapshotTree};
 
 use crate::rpc::MirrorConfig;
 use crate::state::BLOCK_SIZE;
@@ -42,6 +42,20 @@ fn replicas(names: &[String]) -> Result<std::collections::BTreeSet<ReplicaId>, R
 
 fn names(replicas: &std::collections::BTreeSet<ReplicaId>) -> Vec<String> {
     replicas.iter().map(|replica| replica.as_str().to_owned()).collect()
+}
+
+/// Converts a checkpoint of the API.
+pub fn checkpoint_from_api(checkpoint: api::Checkpoint) -> Checkpoint {
+    Checkpoint { epoch: Epoch(checkpoint.epoch), sequence: checkpoint.sequence }
+}
+
+/// Converts a checkpoint of the mirror core.
+pub fn checkpoint_to_api(checkpoint: Checkpoint) -> api::Checkpoint {
+    api::Checkpoint { epoch: checkpoint.epoch.0, sequence: checkpoint.sequence }
+}
+
+fn checkpoints(config: &Config) -> std::collections::BTreeMap<String, api::Checkpoint> {
+    config.checkpoints.iter().map(|(replica, at)| (replica.to_string(), checkpoint_to_api(*at))).collect()
 }
 
 fn tree(snapshots: &SnapshotTree) -> Result<Tree, RecordParseError> {
@@ -75,6 +89,7 @@ pub fn record_to_config(record: &VolumeConfig) -> Result<Config, RecordParseErro
     let size = u64::try_from(record.size).ok().filter(|size| *size > 0 && size.is_multiple_of(u64::from(BLOCK_SIZE)));
     let size = size.ok_or(RecordParseError::Size(record.size))?;
     let instance = if record.engine_instance.is_empty() { NO_ENGINE } else { &record.engine_instance };
+    let checkpoint = |(replica, at): (&String, &_)| Ok((ReplicaId::new(replica)?, checkpoint_from_api(*at)));
     let config = Config {
         lineage: Lineage::new(&record.lineage)?,
         epoch: Epoch(record.epoch),
@@ -86,6 +101,7 @@ pub fn record_to_config(record: &VolumeConfig) -> Result<Config, RecordParseErro
         size_blocks: size / u64::from(BLOCK_SIZE),
         clean: record.clean,
         tree: tree(&record.snapshots)?,
+        checkpoints: record.checkpoints.iter().map(checkpoint).collect::<Result<_, RecordParseError>>()?,
     };
     config.check()?;
     Ok(config)
@@ -105,6 +121,7 @@ pub fn config_to_record(config: &Config) -> VolumeConfig {
         size: i64::try_from(config.size_blocks.saturating_mul(u64::from(BLOCK_SIZE))).unwrap_or(i64::MAX),
         clean: config.clean,
         snapshots: snapshots(&config.tree),
+        checkpoints: checkpoints(config),
     }
 }
 
@@ -121,6 +138,7 @@ pub fn config_to_mirror(config: &Config) -> MirrorConfig {
         size: config.size_blocks.saturating_mul(u64::from(BLOCK_SIZE)),
         clean: config.clean,
         snapshots: snapshots(&config.tree),
+        checkpoints: checkpoints(config),
     }
 }
 
@@ -140,6 +158,7 @@ pub fn mirror_to_config(mirror: &MirrorConfig) -> Result<Config, RecordParseErro
         size: i64::try_from(mirror.size).unwrap_or(-1),
         clean: mirror.clean,
         snapshots: mirror.snapshots.clone(),
+        checkpoints: mirror.checkpoints.clone(),
     })
 }
 
@@ -166,6 +185,7 @@ mod tests {
                 head: "h".to_owned(),
                 head_of: "t".to_owned(),
             },
+            checkpoints: [("a".to_owned(), api::Checkpoint { epoch: 3, sequence: 5 })].into(),
         }
     }
 

@@ -298,6 +298,7 @@ impl State {
             integrity: None,
             replica_count: None,
             departures: Vec::new(),
+            rollbacks: BTreeMap::new(),
         }
     }
 }
@@ -323,6 +324,7 @@ mod tests {
             size: SIZE,
             clean: false,
             snapshots: Default::default(),
+            checkpoints: Default::default(),
         }
     }
 

@@ -75,6 +75,7 @@ fn dispatch(engines: &Engines, event: &Event) {
             signals.set_progress(replica, *copied_blocks, *total_blocks);
         }
         Event::Swap { .. } => signals.swaps.notify_one(),
+        Event::Checkpoint { .. } => signals.checkpoints.notify_one(),
         Event::Reservations { .. } => signals.reservations.notify_one(),
         _ => {
             // A leg that is lost may be followed by a swap; looking costs one call.

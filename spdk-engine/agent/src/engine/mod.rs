@@ -15,6 +15,7 @@
 
 mod array;
 mod build;
+mod checkpoints;
 mod device;
 mod events;
 mod frontend;
@@ -109,6 +110,8 @@ pub struct EngineContext {
 struct Signals {
     /// The mirror may have a swap pending.
     swaps: Notify,
+    /// The mirror may have checkpoints that the membership record lacks.
+    checkpoints: Notify,
     /// The namespace may have a change of its reservations pending.
     reservations: Notify,
     /// The owner should look.
@@ -410,6 +413,7 @@ impl Engines {
     fn wake_all(&self) {
         for handle in self.lock().values() {
             handle.signals.swaps.notify_one();
+            handle.signals.checkpoints.notify_one();
             handle.signals.reservations.notify_one();
             handle.signals.stale();
         }

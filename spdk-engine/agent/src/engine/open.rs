@@ -15,6 +15,7 @@
 //! - The instance is durable before the arbiter hears of it (the caller's duty).
 //! - A member of `S` that was never promoted holds no data although the record says so: its disk was emptied or
 //!   replaced. It is not promoted, unless this is the first epoch, or no member of `S` ever was (the first opening failed).
+//!   If the record has a checkpoint for it, the opener of a mirror finds it rolled back instead (rule 24).
 //!
 //! *When things fail.* The attempt fails and everything attached is swept away; the caller tries again with a new
 //! instance. A failed attempt leaves a raised epoch behind, which is harmless.
@@ -23,12 +24,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
-    Config, EngineInstance, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput, OpenParams,
-    Opener, OpenerParams, Options, PromoteError, RaisedInVain, ReplicaFacts, ReplicaId, SwapOutcome, VolumeId,
+    Checkpoint, Config, EngineInstance, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
+    OpenParams, Opener, OpenerParams, Options, PromoteError, RaisedInVain, ReplicaFacts, ReplicaId, SwapOutcome,
+    VolumeId,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -37,7 +40,7 @@ use super::Signals;
 use super::build::{self, Identity};
 use super::device::Device;
 use super::peers::Peers;
-use crate::arbiter::{Arbiter, block_size, config_to_mirror, mirror_to_config};
+use crate::arbiter::{Arbiter, block_size, checkpoint_to_api, config_to_mirror, mirror_to_config};
 use crate::error::AgentError;
 use crate::replica::{HeadWish, Promotion};
 use crate::rpc::{LegParams, MirrorParams};
@@ -56,6 +59,8 @@ pub(super) struct Attempt {
     pub(super) signals: Arc<Signals>,
     /// What the last attempts raised in vain; this one replaces it.
     pub(super) in_vain: InVain,
+    /// The record of the last mirror that ended by itself.
+    pub(super) previous: Option<Config>,
     /// The engine that served here last, when it is known to have ended, or runs in `plane` and is swept away first.
     pub(super) ended: Option<String>,
 }
@@ -139,12 +144,14 @@ impl Attempt {
 }
 
 /// How far an attempt has come.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
     /// The epoch, once it is this engine's.
     pub(super) raised: u64,
     /// It waits until the lease of an older engine is over (rule 16).
     pub(super) waits_for_lease: bool,
+    /// The replicas that it has found rolled back (rule 24).
+    pub(super) rollbacks: BTreeMap<String, Rollback>,
 }
 
 /// Opens a volume.
@@ -236,6 +243,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
         local,
         dead_engines,
         in_vain,
+        previous: attempt.previous.clone(),
         options: Options::default(),
         waits: mirror_core::OpenWaits::default(),
     })
@@ -256,8 +264,8 @@ impl<'a> Run<'a> {
                     OpenInput::CasAnswer { cas, outcome }
                 }));
             }
-            OpenAction::Promote { replica, epoch, head, member, .. } => {
-                self.promote(replica, epoch.0, head_wish(head.as_ref(), member));
+            OpenAction::Promote { replica, epoch, head, member, confirmed, .. } => {
+                self.promote(replica, epoch.0, head_wish(head.as_ref(), member), confirmed);
             }
             // It is connected: see the module's invariants.
             OpenAction::Connect { leg, replica } => {
@@ -298,14 +306,14 @@ impl<'a> Run<'a> {
         }));
     }
 
-    fn promote(&mut self, replica: ReplicaId, epoch: u64, head: HeadWish) {
+    fn promote(&mut self, replica: ReplicaId, epoch: u64, head: HeadWish, confirmed: Option<Checkpoint>) {
         let Some(config) = &self.config else { return };
         let (attempt, known) = (self.attempt, self.known.clone());
         let identity = self.identity(config, epoch);
         let members: Vec<String> = config.in_sync.iter().map(|member| member.as_str().to_owned()).collect();
         self.pending.push(Box::pin(async move {
-            let promotion = Promotion { head: Some(head), ..identity.promotion() };
-            let result = promote_and_attach(attempt, &identity, replica.as_str(), (&members, promotion), &known).await;
+            let result =
+                promote_and_attach(attempt, &identity, replica.as_str(), (&members, head, confirmed), &known).await;
             OpenInput::Promoted { replica, result }
         }));
     }
@@ -316,6 +324,10 @@ impl<'a> Run<'a> {
             OpenEvent::EpochRaised { epoch, .. } => progress.raised = epoch.0,
             OpenEvent::LeaseWait { .. } => progress.waits_for_lease = true,
             OpenEvent::Decided { .. } => progress.waits_for_lease = false,
+            OpenEvent::RolledBack(rollback) => {
+                let (found, confirmed) = (checkpoint_to_api(rollback.found), checkpoint_to_api(rollback.confirmed));
+                progress.rollbacks.insert(rollback.replica.to_string(), Rollback { found, confirmed });
+            }
             _ => {}
         });
     }
@@ -331,16 +343,17 @@ async fn promote_and_attach(
     attempt: &Attempt,
     identity: &Identity,
     replica: &str,
-    (members, promotion): (&[String], Promotion),
+    (members, head, confirmed): (&[String], HeadWish, Option<Checkpoint>),
     known: &Mutex<Known>,
 ) -> Result<ReplicaFacts, PromoteError> {
     // A manager may yet tell where it is.
     let member = attempt.member(replica).ok_or(PromoteError::Unreachable)?;
     // Epoch 1 is a volume's first opening: nobody can have held data before.
-    if identity.epoch > 1 && members.iter().any(|name| name == replica) {
+    let opener_verifies = confirmed.is_some() && attempt.plane.has_mirror();
+    if identity.epoch > 1 && members.iter().any(|name| name == replica) && !opener_verifies {
         check_not_emptied(attempt, &member, members, known).await?;
     }
-    let promoted = attempt.peers.promote(&member, promotion).await?;
+    let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
     let (volatile, instance) = (promoted.volatile, power_instance(&promoted));
     let plane = promoted.data_plane_instance;
     let attached = build::attach(&attempt.plane, identity, &member, &plane, &attempt.peers).await;
@@ -348,8 +361,9 @@ async fn promote_and_attach(
         tracing::warn!(volume = %identity.volume, replica, %error, "promoted, but cannot be connected");
         PromoteError::Unreachable
     })?;
+    let ignores_flush = volatile && build::is_stock(&plane);
     lock(known).planes.insert(replica.to_owned(), plane);
-    Ok(ReplicaFacts { meta: has_meta && attempt.plane.has_mirror(), volatile, instance })
+    Ok(ReplicaFacts { meta: has_meta && attempt.plane.has_mirror(), volatile, ignores_flush, instance })
 }
 
 /// What a mirror is told as the instance of a replica: nothing, when its disk loses nothing with power (rule 1).
@@ -405,6 +419,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         local: leg.local,
         instance: leg.instance.clone(),
         changed: leg.changed,
+        rolled_back: leg.rolled_back,
     };
     let replica_of = |id| params.legs.iter().find(|leg| leg.leg == id).map(|leg| leg.replica.as_str().to_owned());
     // What was acknowledged of a volume that writes through was durable, so no host remembers more than the copies have.

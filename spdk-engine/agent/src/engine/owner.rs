@@ -37,7 +37,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
+use mirror_core::Config;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -153,6 +155,10 @@ pub(super) struct Owner {
     in_vain: InVain,
     /// The last opening found a replica that knows more than the record (rule 21).
     record_old: bool,
+    /// The latest rollback that an opening or a mirror has found on each replica (rule 24).
+    rollbacks: BTreeMap<String, Rollback>,
+    /// The record of the last mirror that ended by itself, with checkpoints that the arbiter may lack.
+    previous: Option<Config>,
     /// The process in which `wish.served` ran, if this agent has seen it run.
     served_by: Option<ProcessId>,
     mend_at: Option<Instant>,
@@ -196,6 +202,8 @@ impl Owner {
             pause: PAUSE_MIN,
             in_vain: InVain::default(),
             record_old: false,
+            rollbacks: BTreeMap::new(),
+            previous: None,
             served_by: None,
             mend_at: None,
             mend_pause: MEND,

@@ -32,10 +32,12 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use mirror_core::force::{ForceEvidence, ForceRefusal, Forced, Found, force_open};
 use mirror_core::meta::{ReplicaState, SUPERBLOCK_SLOTS, Superblock, newest_superblock};
-use mirror_core::recover::{AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, recover};
+use mirror_core::recover::{
+    AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, recover, with_checkpoints,
+};
 use mirror_core::{
-    Config, ConfigError, EngineInstance, Epoch, Head, HeadId, Lineage, OpenWaits, Options, PromoteError, RecordError,
-    ReplicaId, SnapshotId, SwapOutcome,
+    Checkpoint, Config, ConfigError, EngineInstance, Epoch, Head, HeadId, Lineage, OpenWaits, Options, PromoteError,
+    RecordError, ReplicaId, Rollback, SnapshotId, SwapOutcome,
 };
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -58,6 +60,7 @@ const SWAPS: u32 = 4;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Most replicas of a request: those in use and those set aside.
 const REPLICAS_MAX: usize = 40;
+const NO_SUPERBLOCK: &str = "it has no superblock";
 
 /// A request, as it was understood.
 #[derive(Clone, Debug)]
@@ -220,7 +223,8 @@ impl Work<'_> {
             .await
             .map_err(|reason| AgentError::Unavailable(format!("replica {chosen} cannot be taken: {reason}")))?;
         let incomplete = knows.as_ref().is_some_and(|s| s.state == ReplicaState::Rebuilding);
-        found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete });
+        let rolled_back = Rollback::detect(chosen, Checkpoint::of(knows.as_ref()), &record.checkpoints).is_some();
+        found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete, rolled_back });
         let fenced = Instant::now();
         let held = self.head_of(chosen).await?;
         let forced = self.decide_force(&raised, &found, chosen, held).map_err(refused)?;
@@ -292,8 +296,11 @@ impl Work<'_> {
         let (reports, reasons) = self.read_all(&found, epoch).await;
         let fenced = Instant::now();
         let lost: Vec<String> = self.request.lost.iter().map(|replica| replica.as_str().to_owned()).collect();
-        let keep = |raised: &Config| Config { clean: self.is_clean(&reports), ..raised.clone() };
-        let (next, message) = match (&raised, self.decide(raised.as_ref(), &reports)) {
+        let evidence = self.evidence(raised.as_ref(), &reports);
+        let keep = |raised: &Config| {
+            with_checkpoints(Config { clean: self.is_clean(&reports), ..raised.clone() }, &raised.lineage, &evidence)
+        };
+        let (next, message) = match (&raised, recover(&evidence)) {
             (Some(raised), Recovery::Keep) => (keep(raised), "the record is right: no copy knows more".to_owned()),
             // Nothing contradicts it: what there is is of before, or the operator does without its word.
             (Some(raised), Recovery::Ask(AskReason::NoData)) if self.is_ahead(raised, &found, &reports) => {
@@ -349,13 +356,13 @@ impl Work<'_> {
         record.in_sync.iter().all(fresh).then_some(record)
     }
 
-    fn decide(&self, raised: Option<&Config>, reports: &BTreeMap<ReplicaId, Report>) -> Recovery {
-        recover(&Evidence {
+    fn evidence(&self, raised: Option<&Config>, reports: &BTreeMap<ReplicaId, Report>) -> Evidence {
+        Evidence {
             record: raised.cloned(),
             replicas: reports.clone(),
             new_lineage: self.lineage.clone(),
             author: self.author.clone(),
-        })
+        }
     }
 
     /// Whether nothing that was read is of the record's time or later, while a member is there: the record was made by a
@@ -402,7 +409,17 @@ impl Work<'_> {
             (replica.clone(), report)
         });
         let (mut reports, mut reasons) = (BTreeMap::new(), BTreeMap::new());
-        for (replica, report) in join_all(reads).await {
+        let read = join_all(reads).await;
+        let known = read.iter().filter_map(|(_, report)| match report {
+            Ok(Report::Knows(knows)) => Some(&knows.record),
+            _ => None,
+        });
+        let confirmed: BTreeSet<ReplicaId> =
+            known.chain(&self.history.record).flat_map(|record| record.checkpoints.keys().cloned()).collect();
+        for (replica, report) in read {
+            // A replica that once had a superblock and has none now was rolled back to before its first use (rule 24).
+            let emptied = confirmed.contains(&replica) && report.as_ref().is_err_and(|reason| reason == NO_SUPERBLOCK);
+            let report = if emptied { Ok(Report::Empty) } else { report };
             let report = report.unwrap_or_else(|reason| {
                 reasons.insert(replica.clone(), reason);
                 Report::Unread
@@ -414,7 +431,7 @@ impl Work<'_> {
 
     async fn report(&self, replica: &ReplicaId, epoch: Epoch) -> Result<Report, String> {
         let superblock = self.fence_and_read(replica, epoch).await?;
-        let superblock = superblock.ok_or_else(|| "it has no superblock".to_owned())?;
+        let superblock = superblock.ok_or_else(|| NO_SUPERBLOCK.to_owned())?;
         let present = self.history.record.as_ref().map(|record| record.lineage.as_str());
         let found = superblock.record.lineage.as_str();
         let is_over = |account: &RecoveryAccount| account.from.as_ref().is_some_and(|from| from.lineage == found);
@@ -437,7 +454,7 @@ impl Work<'_> {
                 Ok(Some(found)) if found.volume != self.request.volume => Found::Gone,
                 Ok(Some(found)) if found.fresh => Found::Fresh,
                 Ok(Some(found)) if found.state() == pb::State::Running => {
-                    Found::Used { promoted: Epoch(found.promoted_epoch), incomplete: false }
+                    Found::Used { promoted: Epoch(found.promoted_epoch), incomplete: false, rolled_back: false }
                 }
                 Ok(None) => Found::Gone,
                 Ok(Some(_)) | Err(_) => Found::Unreachable,
@@ -600,7 +617,7 @@ fn names(replicas: &BTreeSet<ReplicaId>) -> String {
 fn told_by_force(chosen: &ReplicaId, record: &Config, knows: Option<&Superblock>, forced: &Forced) -> String {
     let knew = match knows {
         Some(s) => format!("it knew configuration {} of lineage {}", s.record.config_number, s.record.lineage),
-        None => "it has no superblock".to_owned(),
+        None => NO_SUPERBLOCK.to_owned(),
     };
     let loss = match forced.lossless {
         true => "it was in sync, nothing is lost",

@@ -234,6 +234,7 @@ fn record(in_sync: &[&str]) -> mirror_core::Config {
         size: i64::try_from(SIZE).unwrap(),
         clean: true,
         snapshots: Default::default(),
+        checkpoints: Default::default(),
     };
     record_to_config(&record).unwrap()
 }
@@ -434,7 +435,7 @@ async fn members_without_a_meta_area_are_copied_from_one_that_has_one() {
     cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
     let record = cluster.arbiter.get("v").unwrap();
     assert_eq!((record.in_sync.len(), record.rebuilding.len()), (1, 2));
-    assert!(record.rebuilding.iter().any(|replica| replica.as_str() == "v-r-0"), "its area names no instance (rule 1)");
+    assert!(record.in_sync.iter().any(|replica| replica.as_str() == "v-r-0"));
 }
 
 const HOST: &str = "nqn.2014-08.org.example:host-1";

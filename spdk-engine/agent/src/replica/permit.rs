@@ -47,6 +47,7 @@ impl Permit {
             size: i64::from(BLOCK_SIZE),
             clean: false,
             snapshots: Default::default(),
+            checkpoints: Default::default(),
         });
         let record = parsed.map_err(|error| invalid("record", &record.lineage, error))?;
         Ok(Self { record, over })
@@ -83,7 +84,7 @@ impl Permit {
                     clean: false,
                     ..self.record.clone()
                 };
-                ReplicaKnows { record, promoted }
+                ReplicaKnows { record, promoted, checkpoint: Default::default() }
             }
         };
         // Of a history that is over nothing is as new as the record, which came after it.

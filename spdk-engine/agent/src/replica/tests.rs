@@ -116,12 +116,15 @@ pub(super) fn superblock(replica: &str, number: u64, lineage: &str) -> Superbloc
             size_blocks: 256,
             clean: false,
             tree: Default::default(),
+            checkpoints: Default::default(),
         },
         replica,
         block_size: 4096,
         region_blocks: 256,
         state: ReplicaState::Member,
         instance: String::new(),
+        checkpoint: Default::default(),
+        page_series: 0,
         sequence: 1,
     }
 }

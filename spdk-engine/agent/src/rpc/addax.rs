@@ -8,9 +8,10 @@
 //! *When things fail.* A reader of events whose position is older than the engine's ring gets [`EventBatch::lost`] and
 //! takes the whole state by [`Client::addax_mirror_get`].
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use addax_api::volume::SnapshotTree;
+use addax_api::volume::{Checkpoint, Rollback, SnapshotTree};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use mirror_core::meta::{META_BLOCK_BYTES, RegionBits};
@@ -58,6 +59,19 @@ pub struct MirrorConfig {
     /// What is recorded of snapshots; spelled as in the API.
     #[serde(default)]
     pub snapshots: SnapshotTree,
+    /// The confirmed checkpoint of each in-sync replica.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub checkpoints: BTreeMap<String, Checkpoint>,
+}
+
+/// A replica that a mirror has found behind its confirmed checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct MirrorRollback {
+    /// The evidence.
+    #[serde(flatten)]
+    pub rollback: Rollback,
+    /// Its machine has rebooted since its superblock was written.
+    pub rebooted: bool,
 }
 
 /// Who is to take a snapshot, or to prepare a head, now.
@@ -90,6 +104,9 @@ pub struct LegParams {
     /// It may lack acknowledged writes. Only of a mirror that is made.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub changed: bool,
+    /// The opener found it rolled back (consistency rule 24).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub rolled_back: bool,
 }
 
 /// What a volume has chosen.
@@ -216,6 +233,9 @@ pub struct MirrorState {
     /// What it knows of damage; `None` of an older engine.
     #[serde(default)]
     pub integrity: Option<MirrorIntegrity>,
+    /// The latest rollback that it has found on each replica.
+    #[serde(default)]
+    pub rollbacks: BTreeMap<String, MirrorRollback>,
     /// The requested number of replicas as it knows it, 0 if it was not set; `None` of an older engine.
     #[serde(default)]
     pub replica_count: Option<u32>,
@@ -332,6 +352,11 @@ pub enum Event {
         /// Blocks to copy.
         total_blocks: u64,
     },
+    /// Checkpoints were confirmed that the membership record may lack.
+    Checkpoint {
+        /// The mirror.
+        name: String,
+    },
     /// A scrub went on, or has ended.
     Scrub {
         /// The mirror.
@@ -360,6 +385,7 @@ impl Event {
             | Self::MirrorState { name, .. }
             | Self::Leg { name, .. }
             | Self::Progress { name, .. }
+            | Self::Checkpoint { name }
             | Self::Scrub { name }
             | Self::Reservations { name }
             | Self::Rot { name } => Some(name),

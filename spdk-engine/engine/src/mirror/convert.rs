@@ -1,10 +1,10 @@
 //! The mirror's record as JSON, and the statuses of its results.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::{
-    Config, ConfigError, ConfigNumber, EngineInstance, Epoch, Head, HeadId, HostError, LastSnapshot, LegError, Lineage,
-    ReplicaId, SnapshotId, Tree, TreeVersion,
+    Checkpoint, Config, ConfigError, ConfigNumber, EngineInstance, Epoch, Head, HeadId, HostError, LastSnapshot,
+    LegError, Lineage, ReplicaId, SnapshotId, Tree, TreeVersion,
 };
 use nvme_wire::Status;
 use nvme_wire::status::StatusCodeType;
@@ -26,6 +26,22 @@ pub struct ConfigJson {
     pub clean: bool,
     #[serde(default)]
     pub snapshots: TreeJson,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub checkpoints: BTreeMap<String, CheckpointJson>,
+}
+
+/// A checkpoint in RPC calls and events.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CheckpointJson {
+    pub epoch: u64,
+    pub sequence: u64,
+}
+
+impl From<Checkpoint> for CheckpointJson {
+    fn from(checkpoint: Checkpoint) -> Self {
+        Self { epoch: checkpoint.epoch.0, sequence: checkpoint.sequence }
+    }
 }
 
 /// What the record says of snapshots.
@@ -90,6 +106,7 @@ impl ConfigJson {
             size: config.size_blocks * u64::from(block_size),
             clean: config.clean,
             snapshots: TreeJson::of(&config.tree),
+            checkpoints: config.checkpoints.iter().map(|(replica, at)| (replica.to_string(), (*at).into())).collect(),
         }
     }
 
@@ -99,6 +116,9 @@ impl ConfigJson {
     /// A name that is none.
     pub fn parse(&self, block_size: u32) -> Result<Config, ConfigError> {
         let names = |list: &[String]| list.iter().map(|n| ReplicaId::new(n)).collect::<Result<BTreeSet<_>, _>>();
+        let checkpoint = |(replica, at): (&String, &CheckpointJson)| {
+            Ok((ReplicaId::new(replica)?, Checkpoint { epoch: Epoch(at.epoch), sequence: at.sequence }))
+        };
         Ok(Config {
             lineage: Lineage::new(&self.lineage)?,
             epoch: Epoch(self.epoch),
@@ -110,6 +130,7 @@ impl ConfigJson {
             size_blocks: self.size / u64::from(block_size),
             clean: self.clean,
             tree: self.snapshots.parse()?,
+            checkpoints: self.checkpoints.iter().map(checkpoint).collect::<Result<_, ConfigError>>()?,
         })
     }
 }
@@ -173,6 +194,7 @@ mod tests {
                 head: "h".into(),
                 head_of: "t".into(),
             },
+            checkpoints: [("a".into(), CheckpointJson { epoch: 3, sequence: 8 })].into(),
         };
         let config = json.parse(4096).unwrap();
         assert_eq!(config.size_blocks, 2);

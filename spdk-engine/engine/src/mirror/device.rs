@@ -46,7 +46,7 @@ use slab::Slab;
 use self::hot::{Port, leg_op};
 use self::limit::{RebuildLimit, Share};
 pub use self::meta::LegChans;
-use super::convert::{ConfigJson, host_status, leg_result};
+use super::convert::{CheckpointJson, ConfigJson, host_status, leg_result};
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
 use crate::events::EventRing;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
@@ -197,6 +197,8 @@ pub struct Device {
     findings: RefCell<sums::Findings>,
     /// Why replicas left.
     departures: RefCell<departures::Departures>,
+    /// The latest rollback that was found on each replica, as in RPC answers.
+    rollbacks: RefCell<BTreeMap<String, Value>>,
     /// Calls about snapshots that wait.
     snapshots: RefCell<snapshot::Snapshots>,
     /// The call that makes it larger.
@@ -251,6 +253,7 @@ impl Device {
             closing: RefCell::default(),
             findings: RefCell::default(),
             departures: RefCell::default(),
+            rollbacks: RefCell::default(),
             snapshots: RefCell::default(),
             expansions: RefCell::default(),
             reverts: RefCell::default(),
@@ -447,7 +450,7 @@ impl Device {
             "hosts_must_detach": status.hosts_must_detach, "integrity": self.describe_integrity(&status),
             "replica_count": status.replica_count.unwrap_or(0), "departures": self.departures.borrow().describe(),
             "inherited_regions": status.inherited_regions, "live_regions": status.live_regions,
-            "meta_writes": status.meta_writes, "copied_blocks": self.copied.get(),
+            "rollbacks": &*self.rollbacks.borrow(), "meta_writes": status.meta_writes, "copied_blocks": self.copied.get(),
             "healed": { "copied_blocks": status.healed.copied, "skipped_blocks": status.healed.skipped,
                 "equal_blocks": status.healed.equal, "hash_bytes": status.healed.hash_bytes } })
     }
@@ -713,6 +716,15 @@ impl Device {
             Event::Rot { leg, lba, blocks, outcome } => {
                 drop(legs);
                 return self.tell_rot(core, leg, (lba, blocks), outcome);
+            }
+            Event::Checkpointed => return self.event(core, "checkpoint", json!({})),
+            Event::RolledBack { rollback, rebooted } => {
+                tracing::warn!(mirror = self.name, %rollback, rebooted, "a replica is behind its confirmed checkpoint");
+                let (found, confirmed) =
+                    (CheckpointJson::from(rollback.found), CheckpointJson::from(rollback.confirmed));
+                let finding = json!({ "found": found, "confirmed": confirmed, "rebooted": rebooted });
+                self.rollbacks.borrow_mut().insert(rollback.replica.to_string(), finding);
+                Some(json!({ "replica": rollback.replica.as_str(), "state": "rolled_back" }))
             }
             Event::Scrubbed => {
                 drop(legs);

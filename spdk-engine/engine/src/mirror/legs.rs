@@ -49,6 +49,9 @@ pub(super) struct LegParams {
     /// It may lack acknowledged writes; only in a mirror that is made.
     #[serde(default)]
     pub(super) changed: bool,
+    /// The opener found it rolled back (rule 24); only in a mirror that is created.
+    #[serde(default)]
+    pub(super) rolled_back: bool,
 }
 
 /// What holds a leg's devices for the mirror.

@@ -292,9 +292,9 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
     let mut legs = Vec::new();
     for (index, leg) in request.legs.iter().enumerate() {
         let replica = ReplicaId::new(&leg.replica).map_err(|e| refuse(e.to_string()))?;
-        let legs::LegParams { local, ref instance, changed, .. } = *leg;
+        let legs::LegParams { local, ref instance, changed, rolled_back, .. } = *leg;
         let (meta, instance) = (leg.meta_bdev_name.is_some(), instance.clone());
-        legs.push(LegInit { leg: LegId(index as u32), replica, local, up: true, meta, instance, changed });
+        legs.push(LegInit { leg: LegId(index as u32), replica, local, up: true, meta, instance, changed, rolled_back });
     }
     let equalise_from = match &request.equalise_from {
         None => None,
@@ -387,6 +387,7 @@ async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
         local: request.local,
         instance: request.instance,
         changed: false,
+        rolled_back: false,
     };
     let claims = claim(app, &leg, &request.name, mirror.block_size, size_bytes)?;
     let entries = claims.entries();

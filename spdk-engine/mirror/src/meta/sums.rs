@@ -7,6 +7,7 @@
 //! | 8..16 | stamp that the region had when the page was written |
 //! | 16..20 | of which volume, lineage and layout it is ([`page_tag`]) |
 //! | 20..24 | number of checksums |
+//! | 24..28 | series: the page counts only on a replica whose superblock names the same one |
 //! | 32.. | checksums of 4 bytes; 0 is none |
 //!
 //! A page fills whole meta blocks, so that no page is read to write another. It counts only for a region that has its
@@ -22,6 +23,7 @@ const AT_REGION: usize = 4;
 const AT_STAMP: usize = 8;
 const AT_TAG: usize = 16;
 const AT_COUNT: usize = 20;
+const AT_SERIES: usize = 24;
 const HEADER: usize = 32;
 const SUM_BYTES: usize = 4;
 
@@ -98,6 +100,22 @@ pub fn encode_page(area: &SumsArea, id: PageId, sums: impl Iterator<Item = u32>)
     let crc = crc_fast::crc32_iscsi(&page[AT_REGION..]);
     put(&mut page, 0, &crc.to_le_bytes());
     page
+}
+
+/// A page as a replica of this series stores it.
+#[must_use]
+pub fn page_in_series(page: &[u8], series: u32) -> Vec<u8> {
+    let mut page = page.to_vec();
+    put(&mut page, AT_SERIES, &series.to_le_bytes());
+    let crc = crc_fast::crc32_iscsi(page.get(AT_REGION..).unwrap_or_default());
+    put(&mut page, 0, &crc.to_le_bytes());
+    page
+}
+
+/// The series that a page belongs to.
+#[must_use]
+pub fn page_series(page: &[u8]) -> u32 {
+    u32_at(page, AT_SERIES)
 }
 
 /// The stamp that a page says it has.

@@ -14,11 +14,16 @@
 //! | 60..64 | `minInSync` |
 //! | 64 | state: 1 member, 2 rebuilding, 3 closed cleanly |
 //! | 65, 66 | number of members in `S`, of replicas in `R` |
+//! | 67 | 1 if the checkpoint fields are in use; 0 in superblocks of earlier versions |
+//! | 68 | number of confirmed checkpoints |
 //! | 72..136, 136..200, 200..264, 264..328 | volume, replica, lineage, engine instance `e`: length byte, then text |
 //! | 328..456 | instance of the replica (process and power): length byte, then text |
 //! | 456..464 | version of the snapshot tree |
+//! | 464..480 | checkpoint: epoch, then sequence |
+//! | 480..484 | series of the pages of checksums |
 //! | 512..1536 | names of `S`, then of `R`: length byte, then text, 64 bytes each |
 //! | 1536..1600, 1600..1664 | head, and the snapshot that it began as: length byte, then text; 0 when there was no revert |
+//! | 1664..3584 | confirmed checkpoints, 80 bytes each: name of the replica, epoch, sequence |
 
 use std::collections::BTreeSet;
 
@@ -28,6 +33,7 @@ use crate::config::{
     Config, ConfigNumber, EngineInstance, Epoch, Head, HeadId, Lineage, NAME_BYTES_MAX, ReplicaId, SnapshotId, Tree,
     TreeVersion, VolumeId,
 };
+use crate::rollback::{Checkpoint, Checkpoints};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"ADDAXSB1");
 const VERSION: u32 = 1;
@@ -44,6 +50,10 @@ const AT_STATE: usize = 64;
 const AT_TREE_VERSION: usize = 456;
 const AT_IN_SYNC_COUNT: usize = 65;
 const AT_REBUILDING_COUNT: usize = 66;
+const AT_HAS_CHECKPOINT: usize = 67;
+const AT_CONFIRMED_COUNT: usize = 68;
+const AT_CHECKPOINT: usize = 464;
+const AT_PAGE_SERIES: usize = 480;
 const AT_VOLUME: usize = 72;
 const AT_REPLICA: usize = 136;
 const AT_LINEAGE: usize = 200;
@@ -52,8 +62,14 @@ const AT_INSTANCE: usize = 328;
 const AT_NAMES: usize = 512;
 const AT_HEAD: usize = AT_NAMES + LEGS_MAX * NAME_FIELD;
 const AT_HEAD_OF: usize = AT_HEAD + NAME_FIELD;
+const AT_CONFIRMED: usize = AT_HEAD_OF + NAME_FIELD;
+/// A confirmed checkpoint in the block: a name and two numbers.
+const CONFIRMED_FIELD: usize = NAME_FIELD + 16;
 /// A name in the block: its length and the text.
 const NAME_FIELD: usize = NAME_BYTES_MAX + 1;
+
+/// Maximum number of confirmed checkpoints: one for each leg, and some for replicas that have left.
+pub const CHECKPOINTS_MAX: usize = LEGS_MAX + 8;
 
 /// Longest instance of a replica, in bytes.
 pub const INSTANCE_BYTES_MAX: usize = 127;
@@ -96,7 +112,7 @@ pub struct Superblock {
     /// The replica.
     pub replica: ReplicaId,
     /// The last known record, at the epoch and instance of the engine that wrote this. `clean` is not kept by itself: it
-    /// says that the state is [`ReplicaState::ClosedClean`].
+    /// says that the state is [`ReplicaState::ClosedClean`]. The checkpoints include replicas outside the in-sync set.
     pub record: Config,
     /// Bytes of a block.
     pub block_size: u32,
@@ -106,6 +122,11 @@ pub struct Superblock {
     pub state: ReplicaState,
     /// Process and power instance of the replica, as the engine knew it; empty when it did not.
     pub instance: String,
+    /// How far the replica has come (rule 24).
+    pub checkpoint: Checkpoint,
+    /// Only pages of checksums of this series count. It rises when the replica's region generations are not trusted, because
+    /// its pages may then be outdated under a current generation.
+    pub page_series: u32,
     /// Rises with every write; the higher valid slot counts.
     pub sequence: u64,
 }
@@ -114,7 +135,7 @@ impl Superblock {
     /// The block.
     ///
     /// # Errors
-    /// [`MetaError::Field`] when the sets hold more names, or the instance more bytes, than there is room for.
+    /// [`MetaError::Field`] when the sets, the checkpoints or the instance exceed their fields.
     pub fn encode(&self) -> Result<Vec<u8>, MetaError> {
         let record = &self.record;
         let names = record.in_sync.len() + record.rebuilding.len();
@@ -125,6 +146,9 @@ impl Superblock {
         if self.instance.len() > INSTANCE_BYTES_MAX {
             let (value, allowed) = (self.instance.len() as u64, "127 bytes are allowed");
             return Err(MetaError::Field { field: "instance", value, allowed });
+        }
+        if record.checkpoints.len() > CHECKPOINTS_MAX {
+            return Err(too_many_checkpoints(record.checkpoints.len()));
         }
         let mut block = vec![0; META_BLOCK_BYTES];
         put(&mut block, 0, &MAGIC.to_le_bytes());
@@ -151,6 +175,15 @@ impl Superblock {
         if let Some(Head { id, of }) = &record.tree.head {
             put_text(&mut block, AT_HEAD, id.as_str());
             put_text(&mut block, AT_HEAD_OF, of.as_str());
+        }
+        block[AT_HAS_CHECKPOINT] = 1;
+        block[AT_CONFIRMED_COUNT] = record.checkpoints.len() as u8;
+        put_checkpoint(&mut block, AT_CHECKPOINT, self.checkpoint);
+        put(&mut block, AT_PAGE_SERIES, &self.page_series.to_le_bytes());
+        for (i, (name, checkpoint)) in record.checkpoints.iter().enumerate() {
+            let at = AT_CONFIRMED + i * CONFIRMED_FIELD;
+            put_text(&mut block, at, name.as_str());
+            put_checkpoint(&mut block, at + NAME_FIELD, *checkpoint);
         }
         let crc = crc_fast::crc32_iscsi(&block);
         put(&mut block, AT_CRC, &crc.to_le_bytes());
@@ -189,6 +222,11 @@ impl Superblock {
             size_blocks: u64_at(block, AT_SIZE),
             clean: state == ReplicaState::ClosedClean,
             tree: Tree { version: TreeVersion(u64_at(block, AT_TREE_VERSION)), last: None, head: head(block)? },
+            checkpoints: confirmed(block)?,
+        };
+        let checkpoint = match block[AT_HAS_CHECKPOINT] {
+            0 => Checkpoint { epoch: record.epoch, sequence: 0 },
+            _ => checkpoint_at(block, AT_CHECKPOINT),
         };
         Ok(Self {
             volume: VolumeId::new(text(block, AT_VOLUME, "volume")?).map_err(no_name("volume"))?,
@@ -198,6 +236,8 @@ impl Superblock {
             region_blocks,
             state,
             instance: text(block, AT_INSTANCE, "instance")?.to_owned(),
+            checkpoint,
+            page_series: u32_at(block, AT_PAGE_SERIES),
             sequence: u64_at(block, AT_SEQUENCE),
         })
     }
@@ -243,6 +283,33 @@ fn head(block: &[u8]) -> Result<Option<Head>, MetaError> {
     }
     let no_name = |_| MetaError::Name { field: "head" };
     Ok(Some(Head { id: HeadId::new(id).map_err(no_name)?, of: SnapshotId::new(of).map_err(no_name)? }))
+}
+
+fn too_many_checkpoints(count: usize) -> MetaError {
+    MetaError::Field { field: "checkpoints", value: count as u64, allowed: "at most 24 are allowed" }
+}
+
+fn confirmed(block: &[u8]) -> Result<Checkpoints, MetaError> {
+    let count = usize::from(block[AT_CONFIRMED_COUNT]);
+    if count > CHECKPOINTS_MAX {
+        return Err(too_many_checkpoints(count));
+    }
+    let entry = |i: usize| {
+        let at = AT_CONFIRMED + i * CONFIRMED_FIELD;
+        let name =
+            ReplicaId::new(text(block, at, "checkpoints")?).map_err(|_| MetaError::Name { field: "checkpoints" })?;
+        Ok((name, checkpoint_at(block, at + NAME_FIELD)))
+    };
+    (0..count).map(entry).collect()
+}
+
+fn checkpoint_at(block: &[u8], at: usize) -> Checkpoint {
+    Checkpoint { epoch: Epoch(u64_at(block, at)), sequence: u64_at(block, at + 8) }
+}
+
+fn put_checkpoint(block: &mut [u8], at: usize, checkpoint: Checkpoint) {
+    put(block, at, &checkpoint.epoch.0.to_le_bytes());
+    put(block, at + 8, &checkpoint.sequence.to_le_bytes());
 }
 
 fn put_text(block: &mut [u8], at: usize, value: &str) {

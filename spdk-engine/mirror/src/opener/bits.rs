@@ -53,13 +53,10 @@ impl Opener {
         crate::open::geometry(size, self.params.block_size, self.params.options.region_blocks).ok()
     }
 
-    /// Asks every connected member for its bits, when they matter.
+    /// Asks every connected member for its superblock and its bits.
     pub(super) fn read_bits(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
         self.phase = Phase::ReadingBits { until: now.saturating_add(self.params.waits.bits_wait_ns) };
         let Some(config) = self.config.clone().filter(|_| self.geometry().is_some()) else { return };
-        if self.was_clean {
-            return; // Members are equal and flushed.
-        }
         let members: Vec<(LegId, ReplicaId, bool)> = self
             .legs
             .iter()
@@ -117,8 +114,8 @@ impl Opener {
         let trusted = superblock.as_ref().is_some_and(|s| self.is_trusted(s, replica, &geometry));
         if let Some(superblock) = superblock.filter(|s| self.is_own(s, replica)) {
             let closed = superblock.state == ReplicaState::ClosedClean;
-            self.recorded.insert(replica.clone(), Recorded { instance: superblock.instance, closed });
-            self.carried.insert(replica.clone(), superblock.record);
+            self.recorded.insert(replica.clone(), Recorded { instance: superblock.instance.clone(), closed });
+            self.superblocks.insert(replica.clone(), superblock);
         }
         let bits = if trusted {
             decode_bits(&geometry, bytes.get(slots..).unwrap_or_default()).0
@@ -126,7 +123,7 @@ impl Opener {
             RegionBits::full(geometry.regions())
         };
         let event = OpenEvent::BitsRead { replica: replica.clone(), set: bits.count(), trusted };
-        out.push(OpenAction::Event(event));
+        out.extend((!self.was_clean).then_some(OpenAction::Event(event)));
         MemberBits::Known(bits)
     }
 
@@ -166,11 +163,7 @@ impl Opener {
     ) -> BTreeSet<ReplicaId> {
         let usable = self.unchanged(&members, out);
         if usable.len() < members_needed(base) {
-            // Too few to go on with alone: the others are made equal before they count as sources.
-            for leg in self.legs.iter_mut().filter(|l| !usable.contains(&l.replica)) {
-                leg.changed = members.contains(&leg.replica);
-            }
-            self.inherited = self.geometry().map(|g| RegionBits::full(g.regions()));
+            self.keep_unread(&usable, &members);
             return members;
         }
         let promoted = &usable;
@@ -218,8 +211,9 @@ impl Opener {
         let changed = |replica: &ReplicaId| {
             let facts = self.candidates.get(replica).map(|c| &c.facts);
             let nothing = Recorded::default();
-            let recorded = self.recorded.get(replica).unwrap_or(&nothing);
-            facts.is_some_and(|f| is_changed(f, f.meta.then_some(recorded))) && !self.trusts_all()
+            let unread = !matches!(self.bits.get(replica), Some(MemberBits::Known(_)));
+            let recorded = self.recorded.get(replica).or(unread.then_some(&nothing));
+            facts.is_some_and(|f| is_changed(f, recorded.filter(|_| f.meta))) && !self.trusts_all()
         };
         let members = promoted.iter().map(|r| (r.clone(), changed(r))).collect();
         let Sources { usable, hosts_must_detach } = sources(&members);
@@ -266,7 +260,7 @@ impl Opener {
         // A record that says "clean" was carried by all of its members when it was closed.
         let all_carry = |what: &dyn Fn(&Config) -> bool| {
             let mut members = legs.iter().filter(|l| l.meta && config.in_sync.contains(&l.replica));
-            self.was_clean || members.all(|l| self.carried.get(&l.replica).is_some_and(what))
+            self.was_clean || members.all(|l| self.superblocks.get(&l.replica).is_some_and(|s| what(&s.record)))
         };
         let reverted = config.tree.head.is_some() && !all_carry(&|record| record.tree.head == config.tree.head);
         let outdated = !all_carry(&|record| record.in_sync.is_subset(&config.in_sync));

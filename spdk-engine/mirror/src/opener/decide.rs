@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{OpenAction, OpenError, OpenEvent, Opener, Phase};
+use super::{OpenAction, OpenError, OpenEvent, Opener, Phase, members_needed};
 use crate::config::{Config, ReplicaId};
 use crate::events::Nanos;
+use crate::meta::RegionBits;
 
 impl Opener {
     /// When an older engine's reads end (rule 16); `None` when none can be answered any more.
@@ -34,21 +35,31 @@ impl Opener {
         let Some(base) = self.config.clone() else { return };
         let (promoted, dropped) = self.promoted_of(&base);
         let mut next = base.clone();
+        let mut sources = match self.verify(&mut next, &promoted, out) {
+            Ok(sources) => sources,
+            Err(error) => return self.fail(error, out),
+        };
         if !self.was_clean {
-            let sources = self.choose_sources(&base, promoted.clone(), out);
+            sources = self.choose_sources(&base, sources, out);
             let unread = self.unread(&promoted);
             if self.hosts_must_detach && !unread.is_empty() {
                 return self.fail(OpenError::Unread(unread), out);
             }
-            next.rebuilding.extend(promoted.difference(&sources).cloned());
-            next.in_sync = sources;
-        } else {
-            next.in_sync = promoted;
         }
+        if sources.len() < members_needed(&base) {
+            self.keep_unread(&sources, &promoted);
+            sources.clone_from(&promoted);
+        }
+        next.rebuilding.extend(promoted.difference(&sources).cloned());
+        next.checkpoints.retain(|replica, _| sources.contains(replica));
+        next.in_sync = sources;
         if self.skips_drop() {
             next = base.clone();
         }
-        if next.in_sync == base.in_sync && next.rebuilding == base.rebuilding {
+        // The evidence against a rolled-back replica that stays must outlive the peer that supplied it.
+        let accuses = self.legs.iter().any(|leg| leg.rolled_back);
+        if next.in_sync == base.in_sync && next.rebuilding == base.rebuilding && !accuses {
+            self.config = Some(next.clone());
             out.push(OpenAction::Event(OpenEvent::Decided { config: next, dropped }));
             self.ready(out);
             return;
@@ -57,6 +68,14 @@ impl Opener {
         out.push(OpenAction::Event(OpenEvent::Decided { config: next.clone(), dropped }));
         let cas = self.send_cas(base, next, out);
         self.phase = Phase::Deciding(cas);
+    }
+
+    /// The in-sync set may not shrink to `sources`: the other `members` stay, and are not read before they have every region.
+    pub(super) fn keep_unread(&mut self, sources: &BTreeSet<ReplicaId>, members: &BTreeSet<ReplicaId>) {
+        for leg in self.legs.iter_mut().filter(|l| members.contains(&l.replica) && !sources.contains(&l.replica)) {
+            leg.changed = true;
+        }
+        self.inherited = self.geometry().map(|g| RegionBits::full(g.regions()));
     }
 
     /// Rule 15 broken on purpose: members that were not promoted stay in `S`.

@@ -18,7 +18,9 @@
 //! copy, if `S` may shrink so far. Without any bits, available mode keeps one promoted member as `S` and puts the
 //! others into `R`; strict mode keeps them in `S` and asks the core to copy one over the others before it serves
 //! anything ([`OpenParams::equalise_from`]). All of them have every acknowledged write, so each stays a lawful source
-//! if the engine dies meanwhile. After a clean close members are equal and bits are not read.
+//! if the engine dies meanwhile. After a clean close members are equal and their bits are ignored.
+//!
+//! Superblocks are read at every open, and a replica that was rolled back is no source (rule 24; see [`verify`]).
 //!
 //! *The old engine's lease* (rule 16). An engine that was not fenced on some member may still answer reads from it, but
 //! only while every member of `S` confirms. Each member of `S` that was promoted confirms nothing to it any more. So
@@ -43,6 +45,7 @@ mod decide;
 mod power;
 mod reread;
 mod types;
+mod verify;
 
 use std::collections::BTreeMap;
 
@@ -53,7 +56,7 @@ use self::power::Recorded;
 use crate::LEGS_MAX;
 use crate::config::{Config, Epoch, ReplicaId};
 use crate::events::{LegId, Nanos, SwapId, SwapOutcome};
-use crate::meta::RegionBits;
+use crate::meta::{RegionBits, Superblock};
 use crate::params::{LegInit, OpenParams, Options};
 
 #[derive(Debug)]
@@ -109,8 +112,8 @@ pub struct Opener {
     /// What the members' superblocks say of their caches.
     recorded: BTreeMap<ReplicaId, Recorded>,
     hosts_must_detach: bool,
-    /// The records in the members' superblocks.
-    carried: BTreeMap<ReplicaId, Config>,
+    /// The members' own superblocks.
+    superblocks: BTreeMap<ReplicaId, Superblock>,
     inherited: Option<RegionBits>,
     give_up_at: Nanos,
     next_cas: u64,
@@ -136,7 +139,7 @@ impl Opener {
             bits: BTreeMap::new(),
             recorded: BTreeMap::new(),
             hosts_must_detach: false,
-            carried: BTreeMap::new(),
+            superblocks: BTreeMap::new(),
             inherited: None,
             give_up_at: Nanos::MAX,
             next_cas: 0,
@@ -214,6 +217,9 @@ impl Opener {
         next.epoch = record.epoch.next();
         next.engine_instance = self.params.engine_instance.clone();
         next.clean = false;
+        if let Some(previous) = &self.params.previous {
+            next.keep_checkpoints(previous);
+        }
         self.was_clean = record.clean;
         self.follows_dead = self.params.dead_engines.contains(&record.engine_instance);
         let in_vain = self.params.in_vain.filter(|v| v.raised == record.epoch);
@@ -422,7 +428,16 @@ impl Opener {
                 let local = self.params.local.contains(replica);
                 let ReplicaFacts { meta, instance, .. } = candidate.facts.clone();
                 let replica = replica.clone();
-                self.legs.push(LegInit { leg, replica, local, up: false, meta, instance, changed: false });
+                self.legs.push(LegInit {
+                    leg,
+                    replica,
+                    local,
+                    up: false,
+                    meta,
+                    instance,
+                    changed: false,
+                    rolled_back: false,
+                });
             }
         }
     }
@@ -518,5 +533,6 @@ fn promote(options: &Options, config: &Config, replica: &ReplicaId) -> OpenActio
         engine_instance: config.engine_instance.clone(),
         head,
         member: config.in_sync.contains(replica),
+        confirmed: config.checkpoints.get(replica).copied(),
     }
 }

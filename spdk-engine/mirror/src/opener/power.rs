@@ -17,8 +17,12 @@
 //! A member that was not promoted is no help in either case. It was waited for as long as the others allow. When no
 //! member is known to be unchanged and one that was promoted could not be asked, opening fails and is tried again.
 //!
-//! *When things fail.* A superblock that cannot be read, or that is another replica's, names no instance: changed. A
-//! replica without a meta area cannot name one at all: nothing is known of it, and it counts as unchanged as it always did.
+//! A member without a superblock is unchanged: a mirror acknowledges nothing before every in-sync replica has one, so either the
+//! first open was interrupted, or the writes were served by raid1, which makes no promise about power loss.
+//! A superblock that has vanished is a rollback (see [`super::verify`]).
+//!
+//! *When things fail.* A superblock that cannot be read names no instance: changed. A replica without a meta area cannot name
+//! one at all: nothing is known of it, and it counts as unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +47,7 @@ pub(super) struct Recorded {
     pub(super) closed: bool,
 }
 
-/// Whether a member may lack acknowledged writes; `recorded` is `None` when it has no meta area.
+/// Whether a member may lack acknowledged writes; `recorded` is `None` when it has no superblock.
 pub(super) fn is_changed(facts: &ReplicaFacts, recorded: Option<&Recorded>) -> bool {
     let unchanged = |r: &Recorded| r.closed || (!r.instance.is_empty() && r.instance == facts.instance);
     facts.volatile && recorded.is_some_and(|r| !unchanged(r))

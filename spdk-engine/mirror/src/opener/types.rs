@@ -9,6 +9,7 @@ use crate::config::{
 };
 use crate::events::{LegId, Nanos, SwapId, SwapOutcome};
 use crate::params::{OpenParams, Options};
+use crate::rollback::{Checkpoint, Rollback};
 
 /// Times of an opener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +62,8 @@ pub struct OpenerParams {
     pub dead_engines: BTreeSet<EngineInstance>,
     /// Epochs that the runner's own last attempts raised without ever serving; see [`RaisedInVain`].
     pub in_vain: Option<RaisedInVain>,
+    /// [`crate::Core::record`] of the runner's last core: the membership store may lack its checkpoints (rule 24).
+    pub previous: Option<Config>,
     /// Bounds and times of the core.
     pub options: Options,
     /// Times of the opener.
@@ -116,6 +119,9 @@ pub struct ReplicaFacts {
     pub meta: bool,
     /// Its disk has a volatile cache: what was written and not flushed is gone when power is lost (rule 1).
     pub volatile: bool,
+    /// Its data plane acknowledges flushes without passing them to that cache (rule 28), so that a power loss can undo writes
+    /// to its superblock.
+    pub ignores_flush: bool,
     /// A text that changes whenever what was not flushed may be gone: names the start of the machine, for devices that
     /// keep data in a process that of the process too. At most [`crate::meta::INSTANCE_BYTES_MAX`] bytes.
     pub instance: String,
@@ -156,6 +162,9 @@ pub enum OpenError {
     /// Whether members lost acknowledged writes is not known, as they were promoted but could not be connected and read.
     #[error("members {0:?} could not be read: whether they hold every acknowledged write is not known")]
     Unread(BTreeSet<ReplicaId>),
+    /// Every in-sync replica that was reached has been restored to an earlier image (rule 24).
+    #[error("every reachable in-sync replica was rolled back to an earlier image: {}", list(.0))]
+    RolledBack(Vec<Rollback>),
     /// A replica knows more than the record: that is an old copy (rule 21), and has to be recovered first.
     #[error("replica {replica} knows config_number {found}, the record has {recorded}: the record is an old copy")]
     RecordOld {
@@ -169,6 +178,10 @@ pub enum OpenError {
     /// The arbiter did not answer in time.
     #[error("the arbiter did not answer in time")]
     ArbiterTimeout,
+}
+
+fn list(rollbacks: &[Rollback]) -> String {
+    rollbacks.iter().map(Rollback::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// What the opener is told.
@@ -241,6 +254,8 @@ pub enum OpenAction {
         /// It is in `S`. One that is not gets everything from the members, whatever it holds, so it may give its head the
         /// new name when it has none of that name.
         member: bool,
+        /// Its checkpoint in the record. A replica that is behind it will be rebuilt (rule 24), so it may rename its head too.
+        confirmed: Option<Checkpoint>,
     },
     /// Open a session at the new epoch. One that there was before on this leg has ended with the promote.
     Connect {
@@ -317,6 +332,8 @@ pub enum OpenEvent {
         /// All that were promoted: hosts that were attached must detach first.
         hosts_must_detach: bool,
     },
+    /// An in-sync replica was restored to an earlier image (rule 24).
+    RolledBack(Rollback),
     /// The sets were decided.
     Decided {
         /// The new record.

@@ -61,6 +61,7 @@ fn params(bits: bool) -> OpenParams {
         meta: bits,
         instance: String::new(),
         changed: false,
+        rolled_back: false,
     };
     let regions = Geometry::new(BLOCKS, REGION).unwrap().regions();
     OpenParams {
@@ -78,6 +79,7 @@ fn params(bits: bool) -> OpenParams {
             size_blocks: BLOCKS,
             clean: false,
             tree: crate::Tree::default(),
+            checkpoints: Default::default(),
         },
         legs: (0..3).map(leg).collect(),
         equalise_from: None,

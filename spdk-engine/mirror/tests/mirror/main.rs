@@ -17,6 +17,7 @@ mod rules_meta;
 mod rules_power;
 mod rules_recover;
 mod rules_revert;
+mod rules_rollback;
 mod rules_snapshot;
 mod rules_space;
 mod rules_straggler;

@@ -29,6 +29,7 @@ fn superblock() -> impl Strategy<Value = Superblock> {
     (names, numbers, sets, state).prop_map(|(names, numbers, (replicas, split), state)| {
         let replicas: Vec<ReplicaId> = replicas.iter().map(|n| ReplicaId::new(n).unwrap()).collect();
         let split = split.index(replicas.len()) + 1;
+        let checkpoint = |i: u64| mirror_core::Checkpoint { epoch: Epoch(numbers.2 ^ i), sequence: numbers.1 ^ i };
         Superblock {
             volume: VolumeId::new(&names.0).unwrap(),
             replica: ReplicaId::new(&names.1).unwrap(),
@@ -43,11 +44,14 @@ fn superblock() -> impl Strategy<Value = Superblock> {
                 size_blocks: numbers.2,
                 clean: state == ReplicaState::ClosedClean,
                 tree: Tree { version: TreeVersion(numbers.1), last: None, head: names.5.as_ref().map(head) },
+                checkpoints: replicas.iter().zip(0..).map(|(replica, i)| (replica.clone(), checkpoint(i))).collect(),
             },
             block_size: numbers.5,
             region_blocks: 1 << numbers.6,
             state,
             instance: names.4,
+            checkpoint: checkpoint(99),
+            page_series: numbers.4,
             sequence: numbers.3,
         }
     })
@@ -197,11 +201,14 @@ fn the_bytes_are_those_of_version_1() {
             size_blocks: 4096,
             clean: false,
             tree: Default::default(),
+            checkpoints: Default::default(),
         },
         block_size: 512,
         region_blocks: 2048,
         state: ReplicaState::Rebuilding,
         instance: "boot".to_owned(),
+        checkpoint: Default::default(),
+        page_series: 0,
         sequence: 9,
     };
     let block = superblock.encode().unwrap();
@@ -219,6 +226,14 @@ fn the_bytes_are_those_of_version_1() {
         (&b"\x03vol"[..], &b"\x02r1"[..], &b"\x01l"[..], &b"\x01e"[..])
     );
     assert_eq!((at(328, 5), at(512, 3), at(576, 3)), (&b"\x04boot"[..], &b"\x02r1"[..], &b"\x02r2"[..]));
+    // Versions without checkpoints left byte 67 zero.
+    let mut earlier = block.clone();
+    earlier[67] = 0;
+    earlier[8..12].fill(0);
+    let crc = crc_fast::crc32_iscsi(&earlier);
+    earlier[8..12].copy_from_slice(&crc.to_le_bytes());
+    let checkpoint = mirror_core::Checkpoint { epoch: Epoch(0x0102), sequence: 0 };
+    assert_eq!(Superblock::decode(&earlier).unwrap(), Superblock { checkpoint, ..superblock });
     let mut bytes = Vec::new();
     encode_bits(&bits(&[0, 9, 4032], BITS_PER_BLOCK), 0, &mut bytes);
     assert_eq!((bytes[8], bytes[9], bytes[SECTOR + 8]), (1, 2, 1));
@@ -244,11 +259,14 @@ fn what_does_not_fit_is_refused_by_name() {
             size_blocks: 1,
             clean: false,
             tree: Default::default(),
+            checkpoints: Default::default(),
         },
         block_size: 512,
         region_blocks: 1,
         state: ReplicaState::Member,
         instance: String::new(),
+        checkpoint: Default::default(),
+        page_series: 0,
         sequence: 1,
     };
     assert!(matches!(superblock.encode(), Err(MetaError::Field { field: "in_sync", value: 17, .. })));

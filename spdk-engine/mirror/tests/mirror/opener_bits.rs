@@ -172,13 +172,14 @@ fn rule_21_a_record_that_went_back_while_it_was_raised_ends_the_attempt() {
 }
 
 #[test]
-fn rule_18_after_a_clean_close_nothing_is_read_or_inherited() {
+fn rule_18_after_a_clean_close_nothing_is_inherited() {
     let mut b = Bench::raised(&clean(&["a", "b"], &[], 1));
     b.meta = true;
     b.promoted("a", Ok(()));
     b.promoted("b", Ok(()));
-    let params = b.connect();
-    assert_eq!((inherited(&params).len(), b.bits_asked()), (0, 0));
+    b.connect_all();
+    (0..2).for_each(|leg| b.bits(leg, Ok(vec![0; 3 * 4096].into())));
+    assert!(inherited(&b.ready().unwrap()).is_empty());
 }
 
 #[test]

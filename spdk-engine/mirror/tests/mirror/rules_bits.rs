@@ -80,6 +80,7 @@ fn rule_18_idle_regions_are_flushed_on_all_and_then_cleared() {
     b.finish(first, Ok(()));
     assert!(b.metas.is_empty(), "not before all have flushed");
     b.settle_io();
+    b.confirm_checkpoint();
     assert_eq!(b.bit_writes(), [(0, vec![]), (1, vec![])]);
     assert_eq!(b.core.status().live_regions, 0);
     b.settle_meta();
@@ -97,6 +98,7 @@ fn rule_18_a_bit_does_not_clear_when_a_write_began_since_the_flush() {
     assert_eq!(b.legs_of(w), [0, 1], "its bit is still durable");
     b.reply_all(w);
     b.settle_io();
+    b.confirm_checkpoint();
     assert_eq!(b.bit_writes(), [(0, vec![3]), (1, vec![3])]);
 }
 
@@ -106,11 +108,12 @@ fn rule_18_a_write_in_flight_keeps_its_bit() {
     let w = b.write(0, 1);
     b.settle_meta();
     b.reply(w, 0, Ok(()));
-    b.advance(20_000 * MS);
-    assert!(flushes(&b).is_empty());
-    b.reply(w, 1, Ok(()));
-    b.advance(20_000 * MS);
-    assert_eq!(flushes(&b), [0, 1]);
+    for live in [1, 0] {
+        b.advance(20_000 * MS);
+        b.start();
+        assert_eq!(b.core.status().live_regions, live);
+        b.reply_all(w);
+    }
 }
 
 #[test]
@@ -119,6 +122,7 @@ fn rule_18_a_region_cleared_and_written_at_once_waits_for_its_bit_again() {
     warm(&mut b, 3);
     b.advance(5_000 * MS);
     b.settle_io();
+    b.confirm_checkpoint();
     let clearing = b.metas[0].clone();
     let w = b.write(3 * REGION, 1);
     b.finish_meta(&clearing, Ok(()));
@@ -140,8 +144,7 @@ fn rule_18_a_flush_that_fails_clears_nothing_and_its_member_leaves() {
     assert_eq!(b.asked().next.in_sync, set(&["b"]));
     b.commit();
     assert!(b.bit_writes().is_empty(), "rule 9: not before its stamp says that it changed");
-    let metas = b.metas.clone();
-    metas.iter().for_each(|meta| b.finish_meta(meta, Ok(())));
+    b.confirm_checkpoint();
     assert_eq!(b.bit_writes(), [(1, vec![])]);
 }
 
@@ -150,7 +153,7 @@ fn the_table_of_live_regions_is_bounded_and_the_oldest_go_first() {
     let mut p = with_bits(&["a", "b"], &[], 1, &[]);
     p.options.live_regions_max = 4;
     let mut b = Bench::new(p);
-    b.settle_meta();
+    b.start();
     for region in 0..4 {
         warm(&mut b, region);
         b.advance(MS);
@@ -161,6 +164,7 @@ fn the_table_of_live_regions_is_bounded_and_the_oldest_go_first() {
     assert!(b.bit_writes().is_empty(), "no room");
     assert_eq!(flushes(&b), [0, 1]);
     b.settle_io();
+    b.confirm_checkpoint();
     assert_eq!(b.bit_writes()[0].1, [0, 2, 3, 9]);
     b.settle_meta();
     assert_eq!(b.legs_of(w), [0, 1]);
@@ -189,7 +193,7 @@ fn rule_18_an_inherited_region_is_made_equal_before_it_is_read() {
     assert!(b.ios_of(touches).is_empty());
     assert_eq!(b.legs_of(apart).len(), 1, "other regions are served at once");
     assert!(b.copies().is_empty(), "not before the bits are durable everywhere");
-    b.settle_meta();
+    b.start();
     let read = b.copies()[0];
     assert_eq!((b.copies().len(), read.op, read.lba, read.blocks), (1, Op::Read, 8, 4));
     b.finish(read, Ok(()));
@@ -206,6 +210,7 @@ fn rule_18_an_inherited_region_is_made_equal_before_it_is_read() {
     b.advance(5_000 * MS);
     assert_eq!(flushes(&b), [0, 1, 2]);
     b.settle_io();
+    b.confirm_checkpoint();
     assert_eq!(b.bit_writes(), [(0, vec![]), (1, vec![]), (2, vec![])]);
 }
 
@@ -330,6 +335,10 @@ fn a_bit_that_a_lost_member_lacks_is_sent_again_when_it_is_back() {
     b.settle_meta();
     assert!(b.ios_of(w).is_empty());
     b.back(1);
+    while b.bit_writes().is_empty() {
+        assert!(b.ios_of(w).is_empty());
+        b.finish_meta(&b.metas[0].clone(), Ok(()));
+    }
     assert_eq!(b.bit_writes(), [(1, vec![0])]);
     b.settle_meta();
     assert_eq!(b.legs_of(w), [0, 1]);
@@ -362,7 +371,7 @@ fn rule_18_a_single_member_only_flushes_what_it_inherits() {
     }
     assert_eq!((read, b.core.status().inherited_regions), (64, 0), "only the rebuild copies");
     assert_eq!(b.core.dirty_regions().unwrap().iter().collect::<Vec<_>>(), [2, 3]);
-    b.settle_io();
+    b.settle();
     b.advance(5_000 * MS);
     assert_eq!(flushes(&b), [0, 1]);
 }

@@ -16,8 +16,7 @@ fn stamps_of(disk: &[u8]) -> Vec<Option<Stamp>> {
 /// Lets time pass until no region is live.
 fn cool(b: &mut Bench) {
     b.advance(5_000 * MS);
-    b.settle_io();
-    b.settle_meta();
+    b.settle();
     assert_eq!(b.core.status().live_regions, 0);
 }
 

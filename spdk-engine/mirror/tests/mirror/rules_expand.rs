@@ -1,7 +1,7 @@
 //! Rule 20: a larger size is shown when the record has it and every member carries it.
 
 use crate::common::{BLOCKS, Bench, MS, opened, params, replica, set, warm};
-use mirror_core::{ExpandError, HostError, Input, LegError, LegId, Op, SwapReason};
+use mirror_core::{ExpandError, HostError, Input, LegError, LegId, SwapReason};
 
 const MORE: u64 = 2 * BLOCKS;
 
@@ -20,12 +20,14 @@ fn rule_20_the_size_is_shown_after_the_swap_and_after_every_member_carries_it() 
     warm(&mut b, 0);
     let write = b.write(0, 1);
     expand(&mut b, MORE, &["a", "b"]);
-    assert!(b.ios.iter().all(|io| io.op != Op::Flush), "what is in flight is finished first");
+    b.start();
+    assert!(b.swaps.is_empty(), "what is in flight is finished first");
     let held = b.write(1, 1);
     assert!(b.legs_of(held).is_empty());
     b.reply_all(write);
     b.settle_io();
-    b.settle_meta();
+    assert!(b.swaps.is_empty(), "the write is neither flushed nor covered by a checkpoint");
+    b.settle();
     assert_eq!((b.asked().reason, b.asked().next.size_blocks), (SwapReason::Expand, MORE));
     assert!(b.metas.is_empty() && b.expansions.is_empty());
     b.commit();

@@ -107,6 +107,7 @@ fn a_target_that_is_lost_is_asked_again_and_what_it_said_is_forgotten() {
     b.back(2);
     b.settle_meta();
     b.finish_hashes(source, |_| 1);
+    b.finish_hashes(asked(&b, 0), |_| 1); // The rebuild has started over.
     assert!(b.copies().is_empty());
     let again = asked(&b, 2);
     b.finish_hashes(again, |_| 2);

@@ -98,6 +98,7 @@ fn rule_06_a_member_that_is_welcome_again_carries_the_record_before_anything_is_
     b.input(Input::AddLeg { leg: LegId(3), replica: replica("d"), local: false, meta: false });
     b.advance(1000 * MS);
     b.back(1);
+    b.finish_meta(&b.metas[0].clone(), Ok(()));
     b.reply_all(w);
     assert_eq!(b.result_of(w), None, "b does not know that c has left");
     b.settle_meta();
@@ -274,6 +275,8 @@ fn close_clears_the_bits_and_tells_the_superblocks_before_the_swap() {
     let mut b = opened(&["a", "b"], &[]);
     warm(&mut b, 3);
     b.input(Input::Close);
+    b.settle_io();
+    b.confirm_checkpoint();
     b.settle_io();
     assert!(b.swaps.is_empty());
     assert_eq!(b.bit_writes(), [(0, vec![]), (1, vec![])]);

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use crate::common::{self, config, replica, set};
 use mirror_core::recover::{AskReason, Evidence, KeepReason, Recovery, ReplicaKnows, Report, may_delete, recover};
-use mirror_core::{Config, ConfigNumber, EngineInstance, Epoch, Lineage};
+use mirror_core::{Checkpoint, Config, ConfigNumber, EngineInstance, Epoch, Lineage};
 
 /// A replica that knows configuration `k` with these members, promoted to epoch 5.
 fn knows(k: u64, in_sync: &[&str]) -> Report {
     let record = Config { config_number: ConfigNumber(k), ..config(in_sync, &[], 1) };
-    Report::Knows(Box::new(ReplicaKnows { record, promoted: Epoch(5) }))
+    Report::Knows(Box::new(ReplicaKnows { record, promoted: Epoch(5), checkpoint: Default::default() }))
 }
 
 fn change(report: &Report, change: impl FnOnce(&mut ReplicaKnows)) -> Report {
@@ -145,4 +145,19 @@ fn rule_22_an_orphan_as_new_as_the_record_or_without_a_record_stays() {
     assert!(matches!(may_delete(Some(&record), &c, &promoted), Err(KeepReason::AsNewAsRecord { .. })));
     let other = change(&knows(9, &["c"]), |k| k.record.lineage = Lineage::new("x").unwrap());
     assert!(matches!(may_delete(Some(&record), &c, &other), Err(KeepReason::Lineage { .. })));
+}
+
+#[test]
+fn rule_24_a_rebuilt_record_keeps_the_evidence_against_a_rolled_back_replica() {
+    let confirmed = Checkpoint { epoch: Epoch(5), sequence: 9 };
+    let witness = |lineage: &str| {
+        change(&knows(12, &["a", "b"]), |knows| {
+            knows.record.lineage = Lineage::new(lineage).unwrap();
+            knows.record.checkpoints.insert(replica("a"), confirmed);
+        })
+    };
+    let record = rebuilt(&evidence(None, &[("a", knows(12, &["a", "b"])), ("b", witness("l"))]));
+    assert_eq!(record.checkpoints.get(&replica("a")), Some(&confirmed));
+    let record = rebuilt(&evidence(None, &[("a", knows(12, &["a", "b"])), ("b", witness("later"))]));
+    assert_eq!(record.in_sync, set(&["b"]), "an image from before an earlier recovery is no second history");
 }

@@ -23,6 +23,7 @@ fn begin(b: &mut Bench, name: &str) {
 
 fn prepared(b: &mut Bench, name: &str, by: &[&str]) {
     b.input(Input::RevertPrepared { id: head(name).id, replicas: set(by) });
+    b.settle_meta(); // The checkpoint of rule 24.
 }
 
 fn ended(b: &Bench) -> Option<Result<TreeVersion, RevertError>> {
@@ -65,6 +66,7 @@ fn rule_19_a_member_that_cannot_hold_it_leaves_before_the_record_names_it() {
     assert_eq!(asked.next.tree, Tree::default());
     b.commit();
     assert!(b.drops.contains(&(LegId(1), DropReason::RevertMissed)));
+    b.settle_meta();
     assert_eq!((b.asked().reason, b.asked().next.in_sync.clone()), (SwapReason::Revert, set(&["a", "c"])));
 }
 

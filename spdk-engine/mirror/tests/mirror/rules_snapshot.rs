@@ -18,6 +18,7 @@ fn begin(b: &mut Bench, name: &str) {
 
 fn taken(b: &mut Bench, name: &str, by: &[&str]) {
     b.input(Input::SnapshotTaken { id: id(name), replicas: set(by) });
+    b.settle_meta(); // The checkpoint of rule 24.
 }
 
 fn ended(b: &Bench) -> Option<Result<TreeVersion, SnapshotError>> {
@@ -239,8 +240,7 @@ fn rule_19_nobody_joins_between_the_asking_and_the_record() {
     taken(&mut b, "s", &["a"]);
     assert_eq!(b.asked().reason, SwapReason::Snapshot);
     b.commit();
-    b.settle_meta();
-    b.settle_io();
+    b.settle();
     assert_eq!(b.asked().reason, SwapReason::Join);
     assert_eq!(b.asked().next.tree.last.as_ref().unwrap().replicas, set(&["a"]), "the joiner has missed it");
 }

@@ -4,3 +4,4 @@
 mod holds;
 mod planted;
 mod product;
+mod rollback;

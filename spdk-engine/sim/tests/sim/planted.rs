@@ -326,7 +326,7 @@ fn every_bug_is_planted() {
     let all: Vec<String> = core.chain(ModelBug::ALL.iter().map(|bug| format!("ModelBug::{bug:?}"))).collect();
     let missing: Vec<&String> = all.iter().filter(|bug| !is_planted(bug)).collect();
     assert!(missing.is_empty(), "no test plants {missing:?}");
-    for rule in 1..=23 {
+    for rule in 1..=24 {
         assert!(all.iter().any(|bug| bug.contains(&format!("Rule{rule:02}"))), "rule {rule} is never broken");
     }
 }
@@ -391,6 +391,51 @@ fn a_void_page_of_checksums_that_is_believed_is_found() {
 #[test]
 fn rot_that_is_read_because_nobody_compares_is_found() {
     is_found(PlantedBug::SumsNotCompared, &["has rotten and is answered"]);
+}
+
+#[test]
+fn rule_24_a_clean_open_without_a_check_is_found() {
+    is_found_on_disk(PlantedBug::Rule24CleanOpenUnchecked, "despite the evidence");
+}
+
+#[test]
+fn rule_24_ignoring_the_evidence_of_peers_is_found() {
+    is_found_on_disk(PlantedBug::Rule24PeersIgnored, "despite the evidence");
+}
+
+#[test]
+fn rule_24_a_reconnection_without_a_check_is_found() {
+    is_found_on_disk(PlantedBug::Rule24ReconnectUnchecked, "despite the evidence");
+}
+
+#[test]
+fn rule_24_a_reconnection_without_a_resync_is_found() {
+    is_found(PlantedBug::Rule24ReconnectWithoutResync, HISTORY);
+}
+
+#[test]
+fn rule_24_a_false_alarm_is_found() {
+    is_found(PlantedBug::Rule24ConfirmedWhenSent, &["a rollback that never happened"]);
+}
+
+#[test]
+fn rule_24_clearing_bits_without_a_checkpoint_is_found() {
+    is_found(PlantedBug::Rule24ClearedWithoutCheckpoint, HISTORY);
+}
+
+#[test]
+fn rule_24_trusting_rolled_back_generations_is_found() {
+    is_found(PlantedBug::Rule24GenerationsTrusted, HISTORY);
+}
+
+#[test]
+fn rule_24_a_join_without_a_checkpoint_is_found() {
+    is_found_on_disk(PlantedBug::Rule24JoinWithoutCheckpoint, "joins without a checkpoint");
+}
+
+#[test]
+fn rule_24_a_record_that_is_not_refreshed_is_found() {
+    is_found(ModelBug::Rule24RecordNotRefreshed, &["not everything went on"]);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::telling::is_named;
 use super::{CLOSE_DEADLINE, Command, Owner, Phase, REMOVE_DEADLINE};
-use crate::engine::{build, frontend};
+use crate::engine::{build, checkpoints, frontend};
 use crate::error::AgentError;
 use crate::rpc::MirrorState;
 use crate::state::{EngineWish, MemberWish, Terms};
@@ -270,6 +270,8 @@ impl Owner {
                     self.mend_soon();
                     return Err(error);
                 }
+                // A close that leaves dirty regions makes no membership update, which would carry its checkpoint.
+                checkpoints::record(&self.wish.volume, &open.device, &*self.context.arbiter).await;
                 open.release();
                 self.phase = closed();
             }

@@ -23,9 +23,9 @@ use super::{MEND, Open, Opening, Owner, PAUSE_MAX, PAUSE_MIN, Phase};
 use crate::arbiter::{config_to_mirror, mirror_to_config};
 use crate::engine::build::Identity;
 use crate::engine::device::Device;
-use crate::engine::frontend;
 use crate::engine::open::{Attempt, OpenFailure, Opened, Progress, open};
 use crate::engine::swaps::SwapServer;
+use crate::engine::{checkpoints, frontend};
 use crate::error::AgentError;
 use crate::state::{EngineWish, Served};
 use crate::supervise::Plane;
@@ -117,6 +117,7 @@ impl Owner {
             instance,
             signals: self.signals.clone(),
             in_vain: self.in_vain.clone(),
+            previous: self.previous.clone(),
         };
         let (tell, progress) = watch::channel(Progress::default());
         let task = tokio::spawn(async move { open(&attempt, &tell).await });
@@ -203,6 +204,7 @@ impl Owner {
             && opening.progress.borrow().raised > 0
         {
             self.asked = false;
+            self.rollbacks.extend(opening.progress.borrow().rollbacks.clone());
         }
         self.record_old = matches!(&result, Err(OpenFailure::Rule(OpenError::RecordOld { .. })));
         match result {
@@ -214,7 +216,14 @@ impl Owner {
             }
             Err(failure) => {
                 let again = self.context.plane.borrow().plane.is_some();
-                self.wait_again(failure.to_string());
+                let volume = &self.wish.volume;
+                self.wait_again(match failure {
+                    OpenFailure::Rule(OpenError::RolledBack(_)) => format!(
+                        "{failure}; bring a current replica back, or detach the volume and run \
+                         `addax volume force-open {volume} --replica REPLICA` to accept the older data"
+                    ),
+                    _ => failure.to_string(),
+                });
                 if !again {
                     // The next data plane is used as soon as it is there.
                     self.pause = PAUSE_MIN;
@@ -238,6 +247,11 @@ impl Owner {
         if self.wish.reservations && opened.plane.is_own() {
             let (client, arbiter) = (server.client.clone(), server.arbiter.clone());
             let keep = frontend::reservations::keep(client, arbiter, opened.identity.clone(), self.signals.clone());
+            tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
+        }
+        if opened.device.mirror().is_some() {
+            let (volume, device) = (self.wish.volume.clone(), opened.device.clone());
+            let keep = checkpoints::keep_recorded(volume, device, server.arbiter.clone(), self.signals.clone());
             tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
         }
         tokio::spawn(server.run());

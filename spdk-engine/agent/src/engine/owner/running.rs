@@ -18,6 +18,7 @@ use mirror_core::PromoteError;
 use tokio::time::Instant;
 
 use super::{MEND, MEND_MAX, Owner, Phase};
+use crate::arbiter::mirror_to_config;
 use crate::engine::build;
 use crate::engine::open::power_instance;
 use crate::error::AgentError;
@@ -56,6 +57,15 @@ impl Owner {
         open.hosts_must_detach = mirror.hosts_must_detach;
         open.integrity = mirror.integrity;
         (open.replica_count, open.departures) = (mirror.replica_count, mirror.departures);
+        // Upstream SPDK passes no flush to the disk, so a power loss alone can undo a checkpoint there (rule 28).
+        let is_stock = |replica: &String| open.planes.get(replica).is_some_and(|plane| build::is_stock(plane));
+        let rollbacks = mirror.rollbacks.into_iter().filter(|(replica, found)| !(found.rebooted && is_stock(replica)));
+        for (replica, found) in rollbacks {
+            let known = self.rollbacks.entry(replica).or_insert(found.rollback);
+            if known.confirmed < found.rollback.confirmed {
+                *known = found.rollback;
+            }
+        }
         match mirror.state.as_str() {
             "stopped" => return self.end("the mirror stopped: the record or a replica refuses this engine").await,
             "closed" => return self.end("the mirror was closed, but the engine was not stopped").await,
@@ -137,6 +147,7 @@ impl Owner {
     async fn end(&mut self, reason: &str) {
         let Phase::Open(open) = &self.phase else { return };
         open.release();
+        self.previous = mirror_to_config(&open.config).ok();
         if let Err(error) = build::sweep(&open.plane, &self.wish.volume).await {
             tracing::warn!(volume = %self.wish.volume, %error, "cannot remove the stopped mirror");
         }
@@ -250,6 +261,7 @@ impl Owner {
             local: self.context.peers.is_local(&member.replica),
             instance: power,
             changed: false,
+            rolled_back: false,
         };
         if let Err(error) = open.device.add_leg(&leg).await {
             build::detach(client, &open.identity, &member.replica).await?;

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use addax_api::nqn::volume_nqn;
+use addax_api::volume::{Checkpoint, Rollback};
 use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 
@@ -23,7 +24,7 @@ const PROBLEMS_MAX: usize = 3;
 const FROZEN: &str = "writes wait: the in-sync set may not shrink further";
 const LEASE_WAIT: &str =
     "a replica cannot be reached: waits until an older engine can answer no reads from it any more";
-const EQUALISING: &str = "the members are made equal after an unclean stop; hosts are served after that";
+const EQUALISING: &str = "the in-sync replicas are being resynchronized; writes wait until that is complete";
 
 impl Owner {
     pub(super) fn epoch(&self) -> u64 {
@@ -79,6 +80,11 @@ impl Owner {
             config_number: open.map_or(0, |open| open.config.config_number),
             best_effort: open.is_some_and(|open| open.device.is_best_effort()),
             record_old: self.record_old,
+            rollbacks: self
+                .rollbacks
+                .iter()
+                .map(|(replica, found)| (replica.clone(), describe_rollback(*found)))
+                .collect(),
             replica_count: Some(self.wish.replica_count),
             program: self.wish.own_port.map(|_| {
                 let told = self.context.plane.borrow().program.clone().unwrap_or_default();
@@ -115,6 +121,11 @@ fn must_detach(wish: &EngineWish) -> String {
          remember them, and are refused until they have been detached: {}",
         hosts.join(", ")
     )
+}
+
+fn describe_rollback(rollback: Rollback) -> pb::Rollback {
+    let describe = |Checkpoint { epoch, sequence }| Some(pb::Checkpoint { epoch, sequence });
+    pb::Rollback { found: describe(rollback.found), confirmed: describe(rollback.confirmed) }
 }
 
 fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {

@@ -26,11 +26,14 @@ fn superblock(replica: &str, number: u64, in_sync: &[&str], state: ReplicaState)
             size_blocks: SIZE / 4096,
             clean: state == ReplicaState::ClosedClean,
             tree: Default::default(),
+            checkpoints: Default::default(),
         },
         block_size: 4096,
         region_blocks: 256,
         state,
         instance: String::new(),
+        checkpoint: Default::default(),
+        page_series: 0,
         sequence: 1,
     }
 }

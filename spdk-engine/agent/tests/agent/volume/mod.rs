@@ -310,6 +310,7 @@ impl Cluster {
             size: i64::try_from(SIZE).unwrap(),
             clean: true,
             snapshots: Default::default(),
+            checkpoints: Default::default(),
         };
         arbiter.put("v", record_to_config(&record).unwrap());
         Self { nodes, arbiter, depth }

@@ -33,6 +33,7 @@ impl Departures {
             R::Unusable(error) => ("io_error", format!("a read from the replica failed: {error}")),
             R::MetaFailed(error) => ("io_error", format!("I/O on the replica's metadata area failed: {error}")),
             R::CacheLost => ("data_lost", "the replica's disk lost writes that were not flushed".to_owned()),
+            R::RolledBack => ("data_lost", "the replica was rolled back to an earlier image".to_owned()),
             R::NoSource => ("no_source", "no in-sync replica could read the data to be copied".to_owned()),
             R::SnapshotMissed => {
                 ("operation_missed", "the replica did not take a snapshot that the others took".to_owned())

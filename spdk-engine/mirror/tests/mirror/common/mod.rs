@@ -63,6 +63,7 @@ pub fn config(in_sync: &[&str], rebuilding: &[&str], min: u32) -> Config {
         size_blocks: BLOCKS,
         clean: false,
         tree: Default::default(),
+        checkpoints: Default::default(),
     }
 }
 
@@ -77,6 +78,7 @@ pub fn params(in_sync: &[&str], rebuilding: &[&str], min: u32) -> OpenParams {
             meta: false,
             instance: String::new(),
             changed: false,
+            rolled_back: false,
         })
         .collect();
     OpenParams {
@@ -310,6 +312,25 @@ impl Bench {
         panic!("the core never stops writing to meta areas");
     }
 
+    /// Completes the metadata I/O and the checkpoint that follow an open, and leaves copies and host I/O in flight.
+    pub fn start(&mut self) {
+        self.settle_meta();
+        let flushes = self.ios.iter().filter(|io| io.op == Op::Flush && io.payload == Payload::None);
+        for io in flushes.copied().collect::<Vec<_>>() {
+            self.finish(io, Ok(()));
+        }
+        self.settle_meta();
+    }
+
+    /// Completes the superblock writes of a checkpoint, and leaves the writes of bits that follow it in flight.
+    pub fn confirm_checkpoint(&mut self) {
+        assert!(self.metas.iter().any(|meta| meta.superblock().is_some()), "no checkpoint is being written");
+        assert!(self.bit_writes().is_empty(), "a bit changes before the checkpoint is confirmed");
+        while let Some(meta) = self.metas.first().cloned().filter(|_| self.bit_writes().is_empty()) {
+            self.finish_meta(&meta, Ok(()));
+        }
+    }
+
     /// The bits that are being written: leg and regions.
     pub fn bit_writes(&self) -> Vec<(u32, Vec<u32>)> {
         self.metas.iter().filter_map(|m| m.bits().map(|bits| (m.leg.0, bits))).collect()
@@ -350,6 +371,14 @@ impl Bench {
             }
         }
         panic!("the core never stops sending");
+    }
+
+    /// Completes all data and metadata I/O, such as that of a checkpoint.
+    pub fn settle(&mut self) {
+        while !(self.ios.is_empty() && self.metas.is_empty()) {
+            self.settle_io();
+            self.settle_meta();
+        }
     }
 
     pub fn result_of(&self, id: HostId) -> Option<HostResult> {
@@ -417,6 +446,8 @@ pub fn superblock(name: &str, epoch: u64, instance: &str) -> Superblock {
         region_blocks: REGION,
         state: ReplicaState::Member,
         instance: instance.to_owned(),
+        checkpoint: Default::default(),
+        page_series: 0,
         sequence: 4,
     }
 }
@@ -424,7 +455,7 @@ pub fn superblock(name: &str, epoch: u64, instance: &str) -> Superblock {
 /// Open, with bits and superblocks everywhere.
 pub fn opened(in_sync: &[&str], inherited: &[u32]) -> Bench {
     let mut b = Bench::new(with_bits(in_sync, &[], 1, inherited));
-    b.settle_meta();
+    b.start();
     b
 }
 

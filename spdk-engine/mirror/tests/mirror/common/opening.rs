@@ -38,6 +38,7 @@ impl Bench {
             local: [replica("b")].into(),
             dead_engines: dead.iter().map(|e| EngineInstance::new(e).unwrap()).collect(),
             in_vain,
+            previous: None,
             options: Options { region_blocks: REGION, ..Options::default() },
             waits: OpenWaits::default(),
         };

@@ -158,6 +158,7 @@ impl World {
             local: [].into(),
             dead_engines: [].into(),
             in_vain: None,
+            previous: None,
             options: self.options(),
             waits,
         });

@@ -6,7 +6,7 @@
 //!
 //! *What is looked at.* Every replica of the recorded `S` has every acknowledged write; no read returns less than was
 //! acknowledged or read before it began; the engine that owns the epoch reads from members only; one that was replaced
-//! acknowledges nothing new; the arbiter is given lawful records only.
+//! acknowledges nothing new; the arbiter is given lawful records only; no rollback is reported, as none happens here.
 
 mod world;
 

@@ -1,8 +1,8 @@
 //! What a runner does with the actions of openers and cores.
 
 use mirror_core::{
-    Action, Core, HostId, HostResult, Input, IoId, LegId, MetaOp, MetaUnreadable, Op, OpenAction, OpenInput,
-    OpenParams, Payload,
+    Action, Core, Event, HostId, HostResult, Input, IoId, LegId, MetaOp, MetaUnreadable, Op, OpenAction, OpenEvent,
+    OpenInput, OpenParams, Payload,
 };
 
 use super::*;
@@ -68,6 +68,7 @@ impl World {
                 self.serve(e, *params);
             }
             OpenAction::Failed { .. } => self.process(e).job = Job::Finished,
+            OpenAction::Event(OpenEvent::RolledBack(rollback)) => self.fail(format!("a false alarm: {rollback}")),
             OpenAction::Event(_) => {}
         }
     }
@@ -107,6 +108,7 @@ impl World {
                 self.happened.push(Happened::Stopped);
                 self.process(e).job = Job::Finished;
             }
+            Action::Event(Event::RolledBack { rollback, .. }) => self.fail(format!("a false alarm: {rollback}")),
             Action::Event(_) | Action::Progress { .. } | Action::Closed => {}
             // Nobody asks for snapshots here, nor for a revert or more room.
             Action::SnapshotHeld { .. } | Action::SnapshotDone { .. } => {}
@@ -226,7 +228,8 @@ fn without_names(text: &str) -> String {
     while let Some(table) = rest.find("IoTable { slots: [") {
         let end = table + rest[table..].find("free: [").unwrap();
         out.push_str(&rest[..table]);
-        let mut entries: Vec<&str> = rest[table..end].split("IoSlot {").filter(|s| s.contains("Some(")).collect();
+        let slots = rest[table..end].split("IoSlot {").skip(1);
+        let mut entries: Vec<&str> = slots.filter(|slot| !slot.contains("LegMask(0)")).collect();
         entries.sort_unstable();
         out.push_str(&entries.concat());
         rest = &rest[end + rest[end..].find(']').unwrap()..];

@@ -122,8 +122,16 @@ struct Area(Vec<u8>);
 impl std::fmt::Debug for Area {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (superblocks, bits) = self.0.split_at(self.0.len().min(SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES));
-        let known = newest_superblock(superblocks)
-            .map(|s| (s.record.epoch, s.record.config_number, s.record.in_sync, s.record.rebuilding));
+        let known = newest_superblock(superblocks).map(|s| {
+            (
+                s.record.epoch,
+                s.record.config_number,
+                s.record.in_sync,
+                s.record.rebuilding,
+                s.checkpoint,
+                s.record.checkpoints,
+            )
+        });
         write!(f, "{known:?} {}", set_bits(bits))
     }
 }
@@ -244,6 +252,7 @@ impl World {
             size_blocks: 1,
             clean: false,
             tree: Default::default(),
+            checkpoints: Default::default(),
         };
         let mut replicas: Vec<Replica> = (0..bounds.replicas).map(|_| Replica::default()).collect();
         for r in &members {
@@ -281,6 +290,7 @@ impl World {
             meta: bounds.bits,
             instance: String::new(),
             changed: false,
+            rolled_back: false,
         });
         let params = OpenParams {
             volume: VolumeId::new("v1").unwrap(),
@@ -330,6 +340,7 @@ impl World {
             region_blocks: 0,
             live_regions_max: 1,
             clear_idle_ns: STEP / 2,
+            checkpoint_interval_ns: STEP / 2,
             snapshot_hold_max_ns: STEP,
             bug: self.bounds.bug,
         }

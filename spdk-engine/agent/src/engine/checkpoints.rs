@@ -1,0 +1,46 @@
+//! Copies the checkpoints that a mirror has confirmed to the membership record (rule 24).
+//!
+//! *What it is.* One task per open mirror. The mirror raises an event at most every 5 seconds while hosts write, once after
+//! the last write, and never while it is idle. Each event costs one read and one update of the Volume's status.
+//!
+//! *Invariants.* Neither host I/O nor a membership update waits for this task.
+//!
+//! *When things fail.* The update is repeated with a growing backoff, each time with the mirror's latest checkpoints.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Signals;
+use super::device::Device;
+use crate::arbiter::{Arbiter, Concluded, mirror_to_config};
+
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
+
+/// Runs until it is dropped, or another engine has the volume.
+pub(super) async fn keep_recorded(volume: String, device: Device, arbiter: Arc<dyn Arbiter>, signals: Arc<Signals>) {
+    let mut backoff = BACKOFF_MIN;
+    loop {
+        match record(&volume, &device, &*arbiter).await {
+            Concluded::Refused => return,
+            Concluded::Done => {
+                backoff = BACKOFF_MIN;
+                signals.checkpoints.notified().await;
+            }
+            Concluded::Unknown => {
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
+            }
+        }
+    }
+}
+
+/// Records the mirror's checkpoints once. A mirror that has none, or whose clean close has recorded them, needs no request.
+pub(super) async fn record(volume: &str, device: &Device, arbiter: &dyn Arbiter) -> Concluded {
+    let Ok(mirror) = device.get().await else { return Concluded::Unknown };
+    let record = mirror.and_then(|mirror| mirror_to_config(&mirror.config).ok());
+    match record.filter(|record| !record.clean && record.checkpoints.values().any(|at| at.epoch == record.epoch)) {
+        Some(record) => arbiter.record_checkpoints(volume, &record).await,
+        None => Concluded::Done,
+    }
+}

@@ -1,0 +1,74 @@
+//! The opener's check for rolled-back replicas (rule 24; see [`crate::rollback`]).
+//!
+//! *What it is.* The superblock of each promoted in-sync replica is compared with the highest checkpoint that the membership
+//! record or any of these superblocks lists as confirmed on that replica.
+//!
+//! | Superblock | Verdict |
+//! |---|---|
+//! | not behind, or no checkpoint is confirmed | the replica may be a source |
+//! | behind | rolled back |
+//! | behind, on a replica that ignores flushes and has rebooted since (rule 28) | it lost its cache (rule 1) |
+//! | unreadable | unverified: excluded like a rolled-back replica, but not reported |
+//!
+//! Excluded replicas become rebuild targets. Where the in-sync set may not shrink that far they stay in it, and are not read
+//! before every region has been copied to them.
+//!
+//! *When things fail.* Without a replica that may be a source, the open fails and changes nothing but the epoch.
+
+use std::collections::BTreeSet;
+
+use super::bits::MemberBits;
+use super::{OpenAction, OpenError, OpenEvent, Opener};
+use crate::config::{Config, ReplicaId};
+use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
+
+impl Opener {
+    /// Returns the replicas among `promoted` that may be sources, and gives `next` the evidence that the superblocks add.
+    pub(super) fn verify(
+        &mut self,
+        next: &mut Config,
+        promoted: &BTreeSet<ReplicaId>,
+        out: &mut Vec<OpenAction>,
+    ) -> Result<BTreeSet<ReplicaId>, OpenError> {
+        if self.was_clean && injected!(self.params.options, Rule24CleanOpenUnchecked) {
+            next.checkpoints.clear();
+            return Ok(promoted.clone());
+        }
+        let peers = self.superblocks.values().filter(|_| !injected!(self.params.options, Rule24PeersIgnored));
+        for superblock in peers.filter(|s| s.record.lineage == next.lineage) {
+            merge_checkpoints(&mut next.checkpoints, &superblock.record.checkpoints, |r| next.in_sync.contains(r));
+        }
+        let (mut sources, mut unverified, mut rollbacks) = (promoted.clone(), BTreeSet::new(), Vec::new());
+        for replica in promoted {
+            let Some(facts) = self.candidates.get(replica).map(|c| &c.facts).filter(|facts| facts.meta) else {
+                continue;
+            };
+            if !matches!(self.bits.get(replica), Some(MemberBits::Known(_))) {
+                if next.checkpoints.contains_key(replica) {
+                    sources.remove(replica);
+                    unverified.insert(replica.clone());
+                }
+                continue;
+            }
+            let superblock = self.superblocks.get(replica);
+            let Some(rollback) = Rollback::detect(replica, Checkpoint::of(superblock), &next.checkpoints) else {
+                continue;
+            };
+            if facts.ignores_flush && superblock.is_none_or(|s| s.instance != facts.instance) {
+                next.checkpoints.remove(replica);
+                self.recorded.insert(replica.clone(), super::Recorded::default());
+                self.was_clean = false;
+                continue;
+            }
+            sources.remove(replica);
+            self.legs.iter_mut().filter(|leg| leg.replica == *replica).for_each(|leg| leg.rolled_back = true);
+            out.push(OpenAction::Event(OpenEvent::RolledBack(rollback.clone())));
+            rollbacks.push(rollback);
+        }
+        match (sources.is_empty(), unverified.is_empty()) {
+            (false, _) => Ok(sources),
+            (true, true) => Err(OpenError::RolledBack(rollbacks)),
+            (true, false) => Err(OpenError::Unread(unverified)),
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Restoring disks and nodes to earlier images (rule 24).
+//!
+//! *What it is.* An operator takes images of some replicas and restores them later: under a running engine, after a crash, or
+//! after a clean close. The epoch to which a replica was fenced stays, because its agent reads the membership record (rule 25).
+//!
+//! *What is checked.*
+//! - A rollback is reported only for a replica that was restored or emptied, with the checkpoint of that image.
+//! - A restored replica is not used while the engine has been given evidence against it: by the record, by the superblock of
+//!   a peer, or by the completion of its own write.
+//! - Evidence exists in time: the record is ahead of the last write to a replica when that replica joins, at a clean close, and
+//!   once hosts have stopped writing.
+//!
+//! *What is allowed.* Without evidence, a restored replica *escapes*: each of its blocks may come back once
+//! ([`crate::history::History::revive`]). Reads must still not flip, and replicas must be equal in the end. A run ends
+//! early when every in-sync replica was restored and either the opener says so or the record is lost too.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mirror_core::meta::{RegionBits, newest_superblock};
+use mirror_core::rollback::merge_checkpoints;
+use mirror_core::{Checkpoint, Checkpoints, Config, HeadId, LegId, Rollback, SnapshotId};
+
+use crate::disk::Disk;
+use crate::engine::Job;
+use crate::faults::{MS, Restore, Shutdown};
+use crate::model_bug::ModelBug;
+use crate::revert::SpareHead;
+use crate::rot::cured;
+use crate::world::{EngineRef, Event, REPLICAS, ToArbiter, World, replica_id, replica_index};
+
+/// Everything that a replica keeps on its disk.
+#[derive(Debug, Clone)]
+pub(crate) struct Image {
+    replica: usize,
+    media: Disk,
+    snapshots: BTreeMap<SnapshotId, Disk>,
+    head: Option<HeadId>,
+    heads: BTreeMap<Option<HeadId>, SpareHead>,
+    meta: Vec<u8>,
+    room: u64,
+}
+
+/// What the world knows about the rollbacks of one replica.
+#[derive(Debug, Default)]
+pub(crate) struct Past {
+    /// The checkpoints to which it was ever restored.
+    restored_to: Vec<Checkpoint>,
+    /// The checkpoint of the image that it holds, until an engine writes a later one.
+    pub(crate) image: Option<Checkpoint>,
+    /// Its checkpoint when it was last sent a write of a host, and a write of a rebuild.
+    written_at: Option<Checkpoint>,
+    copied_at: Option<Checkpoint>,
+}
+
+impl Past {
+    /// The replica goes back to this checkpoint.
+    pub(crate) fn rewind(&mut self, checkpoint: Checkpoint) {
+        self.restored_to.push(checkpoint);
+        self.image = Some(checkpoint);
+    }
+}
+
+/// The rollbacks of a run.
+#[derive(Debug, Default)]
+pub(crate) struct Rollbacks {
+    /// Images that are restored when the engine has closed.
+    after_close: Vec<(Vec<Image>, bool)>,
+    /// An only replica has escaped under a running engine, which keeps the checksums of the writes that are lost.
+    pub(crate) checksums_ahead: bool,
+}
+
+impl World {
+    /// Takes the images of a fault, and plans their restoration.
+    pub(crate) fn take_images(&mut self, restore: Restore, after: u64) {
+        if !self.replicas.iter().all(crate::replica::Replica::has_meta) {
+            return; // Only superblocks hold evidence.
+        }
+        let image = |replica: usize| {
+            let r = &self.replicas[replica];
+            let (media, snapshots, head) = (r.media.clone(), r.snapshots.clone(), r.head.clone());
+            let (heads, meta, room) = (r.heads.clone(), r.meta.clone(), self.sizes.room(replica) as u64);
+            Image { replica, media, snapshots, head, heads, meta, room }
+        };
+        let images = (0..REPLICAS).filter(|r| restore.replicas & (1 << r) != 0).map(image).collect();
+        self.post(after, Event::Restore { images, restore });
+    }
+
+    pub(crate) fn shut_down_and_restore(&mut self, images: Vec<Image>, restore: Restore) {
+        match restore.shutdown {
+            _ if self.faults_over => return,
+            Shutdown::None => {}
+            Shutdown::Crash => self.crash_active(),
+            Shutdown::Clean => {
+                self.rollbacks.after_close.push((images, restore.reboots));
+                return self.close_active();
+            }
+        }
+        self.restore(images, restore.reboots);
+    }
+
+    /// An engine has closed.
+    pub(crate) fn restore_after_close(&mut self) {
+        for (images, reboots) in std::mem::take(&mut self.rollbacks.after_close) {
+            if !self.faults_over {
+                self.restore(images, reboots);
+            }
+        }
+    }
+
+    fn restore(&mut self, images: Vec<Image>, reboots: bool) {
+        for Image { replica: r, media, snapshots, head, heads, meta, room } in images {
+            // Within the grace window, or after it.
+            let away = if self.rng.permille(600) { self.rng.range(MS, 50 * MS) } else { self.rng.range(MS, 500 * MS) };
+            self.crash_replica(r, away, false);
+            let replica = &mut self.replicas[r];
+            (replica.media, replica.snapshots, replica.head) = (media, snapshots, head);
+            (replica.heads, replica.meta) = (heads, meta);
+            if reboots {
+                replica.lose_power(&mut self.rng); // The image was taken below the cache.
+            }
+            replica.cure();
+            replica.flush();
+            let checkpoint = replica.checkpoint();
+            replica.past.rewind(checkpoint);
+            self.sizes.set_room(r, room);
+            self.note_unknown(Some(r));
+            self.outcome.restores += 1;
+            self.trace(|| format!("r{r} is restored to checkpoint {checkpoint}"));
+        }
+        self.end_if_nothing_survives();
+    }
+
+    /// Rule 24 promises nothing once the record and every good replica are gone.
+    pub(crate) fn end_if_nothing_survives(&mut self) {
+        if self.arbiter.hold && self.are_restored(&self.arbiter.lost_members) {
+            self.operator_asked();
+        }
+    }
+
+    fn are_restored(&self, members: &BTreeSet<mirror_core::ReplicaId>) -> bool {
+        members.iter().all(|member| self.replicas[replica_index(member)].past.image.is_some())
+    }
+
+    /// The opener has found no good replica. Only an operator can help when none will come back.
+    pub(crate) fn all_rolled_back(&mut self) {
+        if self.faults_over && self.are_restored(&self.arbiter.record.in_sync) {
+            self.operator_asked();
+        }
+    }
+
+    /// An opener or a core reports a rollback.
+    pub(crate) fn rollback_reported(&mut self, me: EngineRef, rollback: &Rollback) {
+        self.outcome.rollbacks_reported += 1;
+        if !self.replicas[replica_index(&rollback.replica)].past.restored_to.contains(&rollback.found) {
+            self.fail(format!("{me:?} reports a rollback that never happened: {rollback}"));
+        }
+    }
+
+    /// An engine learns what is confirmed on the replicas.
+    pub(crate) fn give_evidence(&mut self, me: EngineRef, checkpoints: &Checkpoints) {
+        if let Some(process) = self.process(me) {
+            merge_checkpoints(&mut process.evidence, checkpoints, |_| true);
+        }
+    }
+
+    /// An opener has read the start of a meta area.
+    pub(crate) fn superblock_read(&mut self, me: EngineRef, slots: &[u8]) {
+        let record = newest_superblock(slots).map(|superblock| superblock.record);
+        if let Some(record) = record.filter(|record| record.lineage == self.arbiter.record.lineage) {
+            self.give_evidence(me, &record.checkpoints);
+        }
+    }
+
+    /// An engine begins to use a leg as an in-sync replica; `unread` when it resynchronizes all of it first.
+    pub(crate) fn replica_admitted(&mut self, me: EngineRef, leg: LegId, unread: bool) {
+        let Some(process) = self.process_ref(me) else { return };
+        let Some(state) = process.legs.get(&leg) else { return };
+        let (r, replica) = (state.replica, &self.replicas[state.replica]);
+        let is_current = state.conn.is_some() && state.conn == replica.session.map(|(conn, _)| conn);
+        let Some(found) = replica.past.image.filter(|_| is_current) else { return };
+        if let Some(rollback) = Rollback::detect(&replica_id(r), found, &process.evidence) {
+            if self.scenario.check_bits && !unread {
+                self.fail(format!("{me:?} uses a rolled-back replica despite the evidence: {rollback}"));
+            }
+            return;
+        }
+        let mut blocks = replica.media.blocks().to_vec();
+        cured(&mut blocks);
+        let at = self.stamp();
+        (0..).zip(blocks).for_each(|(block, value)| self.history.revive(block, value, at));
+        self.note_unknown(None);
+        self.outcome.escapes += 1;
+        self.trace(|| format!("the rollback of r{r} escapes {me:?}"));
+    }
+
+    /// A core uses a leg again after a reconnection.
+    pub(crate) fn replica_resumed(&mut self, me: EngineRef, leg: LegId) {
+        let Some(process) = self.process(me) else { return };
+        let (Job::Serving(core), Some(state)) = (&process.job, process.legs.get(&leg)) else { return };
+        let in_sync = &core.config().in_sync;
+        let (alone, joining) = (in_sync.len() == 1, process.joining.contains(&replica_id(state.replica)));
+        if !in_sync.contains(&replica_id(state.replica)) && !joining {
+            return; // Its rebuild starts over.
+        }
+        process.inherited.extend(core.dirty_regions().into_iter().flat_map(RegionBits::iter));
+        let escapes = self.outcome.escapes;
+        self.replica_admitted(me, leg, false);
+        self.rollbacks.checksums_ahead |= alone && self.outcome.escapes > escapes;
+    }
+
+    /// A write is sent to a replica by the engine to which it is fenced.
+    pub(crate) fn note_write(&mut self, me: EngineRef, r: usize, of_host: bool) {
+        // An engine that opened without any meta area writes no superblock.
+        let checkpoint = self.process_ref(me).filter(|p| p.keeps_bits).map(|_| self.replicas[r].checkpoint());
+        let past = &mut self.replicas[r].past;
+        *(if of_host { &mut past.written_at } else { &mut past.copied_at }) = checkpoint;
+        past.written_at = past.written_at.filter(|_| checkpoint.is_some());
+    }
+
+    /// An in-sync replica that could be restored to before its last write of a host without `record` showing it.
+    pub(crate) fn unprotected(&self, record: &Config) -> Option<usize> {
+        let exposed = |r: &usize| {
+            let replica = &self.replicas[*r];
+            replica.has_meta() && !is_ahead(record, *r, replica.past.written_at)
+        };
+        record.in_sync.iter().map(replica_index).find(exposed)
+    }
+
+    /// The arbiter has accepted a membership update.
+    pub(crate) fn check_evidence(&mut self, before: &Config, after: &Config) {
+        if !self.scenario.check_bits {
+            return;
+        }
+        for r in after.in_sync.difference(&before.in_sync).map(replica_index) {
+            let replica = &self.replicas[r];
+            if replica.has_meta() && !is_ahead(after, r, replica.past.copied_at) {
+                return self.fail(format!("r{r} joins without a checkpoint that follows its rebuild"));
+            }
+        }
+        if let Some(r) = self.unprotected(after).filter(|_| after.clean && !before.clean) {
+            self.fail(format!("the volume is closed without a checkpoint that follows the last write to r{r}"));
+        }
+    }
+
+    /// Sends the confirmed checkpoints to the arbiter, as long as it has not accepted the latest ones.
+    pub(crate) fn record_checkpoints(&mut self, me: EngineRef) {
+        let forgets = self.breaks(ModelBug::Rule24RecordNotRefreshed);
+        let Some(process) = self.process_ref(me).filter(|p| p.unrecorded && !forgets) else { return };
+        if let Job::Serving(core) = &process.job {
+            self.send_arbiter(me, ToArbiter::Checkpoints { record: Box::new(core.record()) });
+        }
+    }
+
+    pub(crate) fn checkpoints_recorded(&mut self, me: EngineRef, checkpoints: &Checkpoints) {
+        if let Some(process) = self.process(me)
+            && let Job::Serving(core) = &process.job
+        {
+            process.unrecorded &= core.record().checkpoints != *checkpoints;
+        }
+    }
+}
+
+/// Whether the record's checkpoint of a replica is later than `than`, if there is such a one.
+fn is_ahead(record: &Config, r: usize, than: Option<Checkpoint>) -> bool {
+    than.is_none() || record.checkpoints.get(&replica_id(r)).copied() > than
+}
