@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Frontend, Terms};
 use crate::condition::Condition;
 use crate::types::{Address, DesiredState, InstanceState, ReplicaAddress, is_default};
-use crate::volume::Consistency;
+use crate::volume::{Consistency, ConsistencyReason};
 
 /// Condition: whether the engine could be started.
 pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
@@ -134,6 +134,10 @@ pub struct EngineStatus {
     /// What it promises about acknowledged writes; absent while it does not run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
+
+    /// Why the consistency is `bestEffort`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consistency_reason: Option<ConsistencyReason>,
 
     /// Its view of each replica.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

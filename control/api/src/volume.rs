@@ -351,6 +351,10 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
 
+    /// Why the consistency is `bestEffort`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consistency_reason: Option<ConsistencyReason>,
+
     /// Where hosts connect, while attached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Endpoint>,
@@ -410,6 +414,12 @@ pub struct VolumeStatus {
 }
 
 impl VolumeStatus {
+    /// Whether the engine is the raid1 of upstream SPDK, which has no snapshots, checksums or online expansion.
+    #[must_use]
+    pub fn is_served_by_raid1(&self) -> bool {
+        self.consistency_reason == Some(ConsistencyReason::Raid1Engine)
+    }
+
     /// Whether the copy was set aside.
     pub fn is_discarded(&self, replica: &str) -> bool {
         self.discarded.iter().any(|discarded| discarded.replica == replica)
@@ -446,9 +456,30 @@ pub enum Consistency {
     /// An acknowledged write is never lost and never read back stale: the record is changed before an acknowledgement
     /// that rests on the change.
     Guaranteed,
-    /// The engine is a stock data plane's raid1: it acknowledges writes before the loss of a copy is recorded. When the
-    /// engine and the copies that are left fail within that moment, a copy without these writes may be taken for good.
+    /// Some failures can lose acknowledged writes; `consistencyReason` says which.
     BestEffort,
+}
+
+/// Why a volume has best-effort consistency.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum ConsistencyReason {
+    /// The engine is the raid1 of upstream SPDK, which acknowledges writes before the loss of a replica is recorded. If the
+    /// engine and the remaining replicas fail at that moment, a replica without these writes may count as in sync.
+    Raid1Engine,
+    /// An in-sync replica is on upstream SPDK and on a disk with a volatile cache, which flushes do not reach. Flushed writes can
+    /// be lost if only such replicas are left and all of them lose power.
+    FlushesIgnored,
+}
+
+impl ConsistencyReason {
+    /// Explains the reason in a clause.
+    #[must_use]
+    pub fn explanation(self) -> &'static str {
+        match self {
+            Self::Raid1Engine => "the raid1 of upstream SPDK does not wait for the membership record",
+            Self::FlushesIgnored => "upstream SPDK does not pass flushes to the disk of a replica",
+        }
+    }
 }
 
 /// Where a volume is in its life.

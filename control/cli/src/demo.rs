@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use addax_api::volume::{Consistency, Robustness};
+use addax_api::volume::Robustness;
 use addax_api::volume_attachment::TicketParameters;
 use addax_api::{Replica, Volume, VolumeSpec};
 use anyhow::{Context, Result, bail, ensure};
@@ -144,8 +144,8 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
 /// What the volume promises, where that is less than it could be.
 async fn tell_consistency(client: &Client, timeline: &Timeline) -> Result<()> {
     let volume = api::<Volume>(client).get(VOLUME).await.map_err(api_error)?;
-    if volume.status.and_then(|status| status.consistency) == Some(Consistency::BestEffort) {
-        timeline.tell("consistency: bestEffort, since a stock raid1 does not wait for the record");
+    if let Some(reason) = volume.status.and_then(|status| status.consistency_reason) {
+        timeline.tell(&format!("consistency: bestEffort, since {}", reason.explanation()));
     }
     Ok(())
 }

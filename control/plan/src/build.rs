@@ -282,7 +282,7 @@ impl AgentBuilder {
             address: Some(Address { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, nqn: nqn::volume_nqn(volume) }),
             epoch,
             engine_instance: format!("e{epoch}"),
-            best_effort: false,
+            best_effort: None,
             record_old: false,
             replica_count: None,
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),

@@ -113,8 +113,9 @@ impl<'a> Pass<'a> {
                 status.path = seen.access.path.clone();
                 status.message = seen.message.clone();
                 status.record_old = seen.record_old;
+                status.consistency_reason = seen.best_effort;
                 status.consistency =
-                    Some(if seen.best_effort { Consistency::BestEffort } else { Consistency::Guaranteed });
+                    Some(if seen.best_effort.is_some() { Consistency::BestEffort } else { Consistency::Guaranteed });
             }
             None => {
                 // A start that failed is no news any more once nobody wants the engine.
@@ -124,7 +125,7 @@ impl<'a> Pass<'a> {
                 status.allowed_hosts = Vec::new();
                 status.access_problem = String::new();
                 status.path = String::new();
-                status.consistency = None;
+                (status.consistency, status.consistency_reason) = (None, None);
                 status.record_old = false;
                 status.message = String::new();
             }

@@ -297,8 +297,8 @@ pub struct AgentEngine {
     pub epoch: u64,
     /// Identity of this start of it.
     pub engine_instance: String,
-    /// Whether its acknowledgements do not wait for the record.
-    pub best_effort: bool,
+    /// Why its consistency is only best effort, if it is.
+    pub best_effort: Option<addax_api::volume::ConsistencyReason>,
     /// It cannot open the volume, since a replica knows more than the record.
     pub record_old: bool,
     /// The replica count that it was given last; `None` if its agent takes none.

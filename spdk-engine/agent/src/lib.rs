@@ -24,7 +24,7 @@
 //! *Invariants.*
 //! - The data plane outlives the agent: neither the agent's end nor its restart disturbs I/O.
 //! - Everything asked for is durable before it is answered, and put back after a restart of either process.
-//! - On a stock `spdk_tgt` replicas work by the same rules; engines are its `raid1`, as best effort.
+//! - On a stock `spdk_tgt` replicas get no flush to their disks (rule 28), and engines are its `raid1`. Both are best effort.
 //! - One owner task per replica and per engine; no lock is held across an await; every wait has a deadline.
 //!
 //! *When things fail.* A data plane that dies is started again and given its replicas with nobody on their allow-lists;

@@ -177,7 +177,7 @@ impl Replica {
             PromoteError::Unreachable
         })?;
         site.tell(|| format!("{} admits {instance} of epoch {epoch}", name(self.machine)));
-        Ok(ReplicaFacts { meta: true, volatile: true, ignores_flush: false, instance: self.instance(site) })
+        Ok(ReplicaFacts { meta: true, volatile: true, instance: self.instance(site) })
     }
 
     async fn admit(&self, core: &Core, site: &Site, host: &str) -> Result<(), CallError> {

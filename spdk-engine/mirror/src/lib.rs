@@ -79,7 +79,8 @@ mod core;
 mod crowd;
 pub mod events;
 mod expand;
-pub mod force;
+pub mod flushes;
+mod force;
 mod gate;
 mod hashes;
 pub mod heads;
@@ -125,6 +126,7 @@ pub use crate::events::{
     Action, CopySlot, DropReason, Event, ExpandError, HostError, HostId, HostResult, Input, IoId, LegError, LegId,
     MetaOp, Nanos, Op, Payload, RevertError, RotOutcome, SnapshotError, StopReason, SwapId, SwapOutcome, SwapReason,
 };
+pub use crate::flushes::{ignores_flushes, instance_ignoring_flushes};
 pub use crate::open::CoreError;
 pub use crate::opener::{
     MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits, Opener, OpenerParams, PromoteError,

@@ -25,6 +25,7 @@
 use crate::config::{Config, ReplicaId};
 use crate::core::{Core, Life};
 use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, StopReason, SwapId, SwapOutcome, SwapReason};
+use crate::flushes::ignores_flushes;
 use crate::gate::Verdict;
 use crate::host::{HostOp, Stage};
 use crate::legmeta::LegMeta;
@@ -113,7 +114,7 @@ impl Core {
             return false; // Dropped already, or will be when the swap is committed.
         }
         let Some(leg) = self.legs.get(id) else { return false };
-        let lost = cache_lost && leg.has_unflushed() && !self.bends_cache();
+        let lost = cache_lost && (leg.has_unflushed() || ignores_flushes(&leg.instance)) && !self.bends_cache();
         if lost && !self.eject_or_drop(id, DropReason::CacheLost) {
             self.stop(StopReason::CacheLost { leg: id }, out);
             return false;

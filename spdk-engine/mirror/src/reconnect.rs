@@ -21,6 +21,7 @@
 
 use crate::core::Core;
 use crate::events::{Action, DropReason, Event, LegError, LegId, MetaOp, Nanos, StopReason};
+use crate::flushes::may_have_lost_flushed;
 use crate::legs::{Leg, MetaPart, Role};
 use crate::meta::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
 use crate::rollback::{Checkpoint, Checkpoints, Rollback};
@@ -168,6 +169,9 @@ impl Core {
         }
         if leg.rolled_back {
             return false; // The opener has reported it.
+        }
+        if may_have_lost_flushed(&found.instance, &leg.instance) {
+            return false;
         }
         if let Some(event) = detect(leg, found, confirmed) {
             out.push(event);

@@ -222,7 +222,7 @@ impl Replica {
     /// What it tells of itself to whoever promotes or attaches.
     pub(crate) fn facts(&self) -> ReplicaFacts {
         let instance = format!("start-{}", self.starts);
-        ReplicaFacts { meta: self.has_meta(), volatile: self.media.volatile, ignores_flush: false, instance }
+        ReplicaFacts { meta: self.has_meta(), volatile: self.media.volatile, instance }
     }
 
     /// The machine loses power: the process dies, and what was cached is gone.

@@ -29,14 +29,14 @@ fn the_demo_passes_and_says_so() {
     assert!(!text.contains(BEST_EFFORT), "{text}");
 }
 
-/// The same life of a volume with a stock data plane under one replica: nothing is lost.
+/// The same life of a volume with a stock data plane under one replica, whose disk file gets no flushes (rule 28).
 #[test]
 #[ignore = "needs SPDK_DIR"]
 fn the_demo_passes_with_a_stock_node_for_a_replica() {
     let tree = spdk::tree();
     let choice = format!("node-3={}", tree.join("build/bin/spdk_tgt").display());
     let text = demo(&["--size", "256MiB", "--write", "256MiB", "--data-plane", &choice]);
-    assert!(text.contains("node-3 runs a stock data plane") && !text.contains(BEST_EFFORT), "{text}");
+    assert!(text.contains("node-3 runs a stock data plane") && text.contains("does not pass flushes"), "{text}");
 }
 
 /// And with stock data planes everywhere: the volume's status says what is lost.

@@ -691,8 +691,8 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     if let Some(source) = &found.spec.source {
         println!("began as snapshot {}", source.snapshot);
     }
-    if status.consistency == Some(addax_api::volume::Consistency::BestEffort) {
-        println!("consistency: bestEffort, since a stock data plane serves it");
+    if let Some(reason) = status.consistency_reason {
+        println!("consistency: bestEffort, since {}", reason.explanation());
     }
     for account in &status.recoveries {
         let outcome = if account.outcome == RecoveryOutcome::Done { "done" } else { "refused" };

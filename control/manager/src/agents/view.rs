@@ -8,6 +8,7 @@ use addax_api::integrity::{Damage, DamageOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
+use addax_api::volume::ConsistencyReason;
 use addax_api::{Address, InstanceState};
 use addax_plan::observed::{
     AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DiskWish, MemberMode,
@@ -96,7 +97,10 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         message: engine.message,
         epoch: engine.epoch,
         engine_instance: engine.engine_instance,
-        best_effort: engine.best_effort,
+        best_effort: match (engine.best_effort, engine.flushes_ignored) {
+            (true, _) => Some(ConsistencyReason::Raid1Engine),
+            (false, ignored) => ignored.then_some(ConsistencyReason::FlushesIgnored),
+        },
         record_old: engine.record_old,
         replica_count: engine.replica_count,
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),

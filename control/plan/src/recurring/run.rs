@@ -2,7 +2,7 @@
 
 use addax_api::recurring_job::{JobPhase, JobRun, LABEL_TAKEN_BY, RecurringJob, Task};
 use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED};
-use addax_api::volume::{Consistency, VolumeState};
+use addax_api::volume::VolumeState;
 use addax_api::{LABEL_VOLUME, NAMESPACE, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, condition, name};
 use jiff::Timestamp;
 
@@ -90,7 +90,7 @@ fn no_snapshots(pass: &Pass<'_>) -> Option<&'static str> {
     if status.state != VolumeState::Attached {
         return Some("the volume is not attached, so nothing has been written");
     }
-    let stock = status.consistency == Some(Consistency::BestEffort);
+    let stock = status.is_served_by_raid1();
     stock.then_some("a stock data plane serves the volume as best effort: there are no snapshots of it")
 }
 

@@ -4,7 +4,7 @@ use addax_api::snapshot::{
     Attempt, CONDITION_READY, Holder, REASON_FAILED, REASON_LIMIT_REACHED, REASON_NO_VOLUME, REASON_NOT_ATTACHED,
     REASON_TAKING, REASON_WAITING,
 };
-use addax_api::volume::{Consistency, SnapshotTree, VolumeState};
+use addax_api::volume::{SnapshotTree, VolumeState};
 use addax_api::{InstanceState, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
 
 use super::{Pass, allocated, state_of};
@@ -174,7 +174,7 @@ impl<'a> Pass<'a> {
             let message = "the volume is not attached: it is taken when it is";
             return Err(wait(REASON_NOT_ATTACHED, message));
         };
-        if status.consistency == Some(Consistency::BestEffort) {
+        if status.is_served_by_raid1() {
             let message = "a stock data plane serves the volume as best effort: there are no snapshots of it";
             return Err(wait("NotSupported", message));
         }

@@ -3,7 +3,7 @@ use crate::action::{AgentCall, CallTarget};
 use crate::build::{agent, at, calls, failure, node, observed, replica, setting, snapshot, volume};
 use crate::observed::AgentView;
 use addax_api::snapshot::{Attempt, REASON_FAILED, REASON_LIMIT_REACHED, REASON_NOT_ATTACHED, REASON_WAITING};
-use addax_api::volume::Consistency;
+use addax_api::volume::ConsistencyReason;
 use proptest::prelude::*;
 
 /// The volume `v` with two copies, attached to n1.
@@ -141,7 +141,7 @@ fn what_keeps_a_snapshot_from_being_taken_is_said() {
     assert_eq!(waits(&orphan).0, "NoVolume");
     let mut stock = seen().with(wish());
     let mut object = stock.volumes.get("v").unwrap().clone();
-    object.status.as_mut().unwrap().consistency = Some(Consistency::BestEffort);
+    object.status.as_mut().unwrap().consistency_reason = Some(ConsistencyReason::Raid1Engine);
     stock.volumes.put(std::sync::Arc::new(object));
     assert_eq!(waits(&stock).0, "NotSupported");
     let second = seen().with(wish()).with(snapshot("older", "v").made(4));

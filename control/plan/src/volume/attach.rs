@@ -49,7 +49,7 @@ fn detached(pass: &mut Pass<'_>) {
     status.state = VolumeState::Detached;
     status.current_node_id = String::new();
     status.endpoint = None;
-    status.consistency = None;
+    (status.consistency, status.consistency_reason) = (None, None);
     condition::remove(&mut status.conditions, CONDITION_REPLICAS_READY);
 }
 
@@ -155,13 +155,15 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     }
     let state = engine.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state);
     let endpoint = hosts::endpoint(engine);
-    let consistency = engine.status.as_ref().and_then(|status| status.consistency);
+    let consistency = engine.status.as_ref().and_then(|status| Some((status.consistency?, status.consistency_reason)));
     let was_attached = pass.state() == VolumeState::Attached;
     let hosts_wait = !was_attached && hosts::wait(pass, engine);
     let ready = condition::is_true(&pass.status().conditions, CONDITION_REPLICAS_READY);
     let status = pass.status();
     status.current_node_id = engine.spec.node_id.clone();
-    status.consistency = consistency.or(status.consistency);
+    if let Some((consistency, reason)) = consistency {
+        (status.consistency, status.consistency_reason) = (Some(consistency), reason);
+    }
     match state {
         InstanceState::Running if !hosts_wait => {
             status.state = VolumeState::Attached;

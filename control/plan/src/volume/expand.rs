@@ -23,7 +23,7 @@
 //! when the delay is over.
 
 use addax_api::replica::CONDITION_INSTANCE_READY;
-use addax_api::volume::{CONDITION_EXPANDED, Consistency, VolumeConfig};
+use addax_api::volume::{CONDITION_EXPANDED, VolumeConfig, VolumeStatus};
 use addax_api::{InstanceState, Replica, ResourceExt, condition};
 
 use super::{Pass, members, revert, state_of};
@@ -130,7 +130,7 @@ fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
             _ => Held("Waiting", "the volume's engine does not run now".to_owned()),
         };
     }
-    if pass.new.status.as_ref().and_then(|status| status.consistency) == Some(Consistency::BestEffort) {
+    if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
         let text = "a stock data plane serves the volume as best effort: it grows when another node serves it";
         return Held("NotSupported", text.to_owned());
     }

@@ -14,7 +14,7 @@
 use addax_api::Time;
 use addax_api::Volume;
 use addax_api::integrity::{Damage, IntegrityStatus, PLACES_MAX, VerifyPhase, VerifyStatus};
-use addax_api::volume::{CONDITION_INTACT, Consistency, VolumeConfig};
+use addax_api::volume::{CONDITION_INTACT, VolumeConfig, VolumeStatus};
 use jiff::{SignedDuration, Timestamp};
 
 use super::{Pass, members, revert};
@@ -106,7 +106,7 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<Strin
 }
 
 fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {
-    if pass.new.status.as_ref().and_then(|status| status.consistency) == Some(Consistency::BestEffort) {
+    if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
         verify.phase = VerifyPhase::Refused;
         verify.ended_at = Some(Time(pass.now));
         "a stock data plane serves the volume: it keeps no checksums".clone_into(&mut verify.message);

@@ -380,7 +380,7 @@ fn hold_still(pass: &mut Pass<'_>) {
     let (recorded, wanted) = (pass.config().is_some(), !pass.new.spec.node_id.is_empty());
     let status = pass.status();
     status.endpoint = None;
-    status.consistency = None;
+    (status.consistency, status.consistency_reason) = (None, None);
     status.current_node_id = String::new();
     status.state = match (recorded, wanted) {
         (false, _) => VolumeState::Creating,

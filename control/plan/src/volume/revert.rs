@@ -24,7 +24,7 @@ use addax_api::access::Frontend;
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
 use addax_api::snapshot::SnapshotStatus;
-use addax_api::volume::{Consistency, VolumeConfig, VolumeState};
+use addax_api::volume::{VolumeConfig, VolumeState, VolumeStatus};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
 use addax_api::{InstanceState, ResourceExt, Snapshot, Time, Volume};
 
@@ -109,7 +109,7 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
              at least {least} are required (spec.minInSync)"
         ));
     }
-    if pass.old.status.as_ref().and_then(|status| status.consistency) == Some(Consistency::BestEffort) {
+    if pass.old.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
         return Err("a stock data plane serves the volume as best effort: there are no snapshots of it".to_owned());
     }
     no_host(pass)?;

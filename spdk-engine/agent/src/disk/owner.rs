@@ -10,7 +10,7 @@
 //!
 //! *When things fail.* A lvstore that vanishes (its device was pulled), is another one, or is on a remote namespace whose
 //! target is lost makes the disk `Away`, and it is used again when the device is back. One that went and came back between
-//! two looks is seen by the exports that lost their namespaces: it counts as opened anew. A device that is at risk stays open
+//! two looks is seen by the exports that lost their namespaces: it counts as opened again. A device that is at risk stays open
 //! and is reported with its fault; one that is lost is closed (see [`Health`]).
 
 use std::collections::{BTreeMap, BTreeSet};

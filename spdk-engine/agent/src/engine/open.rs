@@ -361,14 +361,20 @@ async fn promote_and_attach(
         tracing::warn!(volume = %identity.volume, replica, %error, "promoted, but cannot be connected");
         PromoteError::Unreachable
     })?;
-    let ignores_flush = volatile && build::is_stock(&plane);
     lock(known).planes.insert(replica.to_owned(), plane);
-    Ok(ReplicaFacts { meta: has_meta && attempt.plane.has_mirror(), volatile, ignores_flush, instance })
+    Ok(ReplicaFacts { meta: has_meta && attempt.plane.has_mirror(), volatile, instance })
 }
 
 /// What a mirror is told as the instance of a replica: nothing, when its disk loses nothing with power (rule 1).
 pub(super) fn power_instance(replica: &pb::Replica) -> String {
-    if replica.volatile { replica.instance.clone() } else { String::new() }
+    match replica.volatile {
+        false => String::new(),
+        // An lvol of upstream SPDK acknowledges a flush without passing it to the device (rule 28).
+        true if build::is_stock(&replica.data_plane_instance) => {
+            mirror_core::instance_ignoring_flushes(&replica.instance)
+        }
+        true => replica.instance.clone(),
+    }
 }
 
 /// Refuses a member of `S` that was never promoted while another one was; see the module's invariants.

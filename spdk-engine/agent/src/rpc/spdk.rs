@@ -223,14 +223,21 @@ impl Client {
 
     /// What a stock data plane must be told before it starts. By itself it looks into every device for an lvstore or an
     /// array, those with the data of guests among them, who may write one there. And it sends the writes of a lost
-    /// connection again over the next one, when an earlier copy of them may still be on its way.
+    /// connection again over the next one, when an earlier copy of them may still be on its way. It also drops the flushes
+    /// that it should send to replicas (rule 28).
     ///
     /// # Errors
     /// See [`RpcError`].
     pub async fn set_stock_options(&self) -> Result<(), RpcError> {
         self.call("bdev_set_options", json!({"bdev_auto_examine": false}), CALL_DEADLINE).await?;
         let initiator = json!({"bdev_retry_count": 0, "dhchap_dhgroups": LEG_GROUPS});
-        self.call("bdev_nvme_set_options", initiator, CALL_DEADLINE).await?;
+        let mut flushing = initiator.clone();
+        flushing["enable_flush"] = true.into();
+        match self.call("bdev_nvme_set_options", flushing, CALL_DEADLINE).await {
+            // Versions before 25.09 reject the option, and always drop flushes.
+            Err(RpcError::Method { .. }) => self.call("bdev_nvme_set_options", initiator, CALL_DEADLINE).await?,
+            result => result?,
+        };
         // By itself it has room for 1024. It takes the number once, so a refusal says that it was told before.
         let room = json!({"max_subsystems": SUBSYSTEMS});
         match self.call("nvmf_set_max_subsystems", room, CALL_DEADLINE).await {
@@ -259,7 +266,8 @@ impl Client {
             found.cloned().unwrap_or_default()
         };
         Ok(option("bdev_set_options", "bdev_auto_examine") == json!(false)
-            && option("bdev_nvme_set_options", "bdev_retry_count") == json!(0))
+            && option("bdev_nvme_set_options", "bdev_retry_count") == json!(0)
+            && option("bdev_nvme_set_options", "enable_flush") == json!(true))
     }
 
     /// Ends the phase in which options are set; answered when the runtime phase is reached.

@@ -441,8 +441,9 @@ impl Supervisor {
                 // Older ones than the agent, and those that somebody else started.
                 if !client.has_stock_options().await.unwrap_or(false) {
                     tracing::warn!(
-                        "this data plane was started without bdev_auto_examine=false and bdev_retry_count=0: what a guest \
-                         writes may be taken for an lvstore or an array, and writes may be sent twice"
+                        "this data plane was started without one of bdev_auto_examine=false, bdev_retry_count=0 and \
+                         enable_flush=true: what a guest writes may be taken for an lvstore or an array, writes may be sent \
+                         twice, and flushes may be dropped"
                     );
                 }
             }

@@ -35,7 +35,7 @@ async fn a_stock_data_plane_is_told_its_options_before_it_starts() {
                 calls,
                 [
                     "bdev_set_options {\"bdev_auto_examine\":false}",
-                    "bdev_nvme_set_options {\"bdev_retry_count\":0,\"dhchap_dhgroups\":[\"null\"]}",
+                    "bdev_nvme_set_options {\"bdev_retry_count\":0,\"dhchap_dhgroups\":[\"null\"],\"enable_flush\":true}",
                     "nvmf_set_max_subsystems {\"max_subsystems\":16384}",
                     start
                 ]

@@ -29,6 +29,7 @@ use super::power::{Recorded, Sources, is_changed, sources};
 use super::{MetaUnreadable, OpenAction, OpenError, OpenEvent, Opener, Phase, members_needed};
 use crate::config::{Config, ReplicaId};
 use crate::events::{LegId, Nanos};
+use crate::flushes::may_have_lost_flushed;
 use crate::meta::{
     Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, SUPERBLOCK_SLOTS, Superblock, decode_bits, newest_superblock,
 };
@@ -146,7 +147,9 @@ impl Opener {
 
     fn is_trusted(&self, superblock: &Superblock, replica: &ReplicaId, geometry: &Geometry) -> bool {
         let Some(config) = &self.config else { return false };
+        let instance = self.candidates.get(replica).map_or("", |c| &c.facts.instance);
         self.is_own(superblock, replica)
+            && !may_have_lost_flushed(&superblock.instance, instance)
             && superblock.record.lineage == config.lineage
             && Some(superblock.record.epoch) == self.served
             && superblock.record.size_blocks == config.size_blocks
@@ -217,6 +220,8 @@ impl Opener {
         };
         let members = promoted.iter().map(|r| (r.clone(), changed(r))).collect();
         let Sources { usable, hosts_must_detach } = sources(&members);
+        let was_closed = promoted.iter().filter_map(|r| self.recorded.get(r)).any(|recorded| recorded.closed);
+        let hosts_must_detach = hosts_must_detach && !was_closed;
         self.hosts_must_detach = hosts_must_detach;
         let replicas: BTreeSet<ReplicaId> = members.into_iter().filter(|(_, c)| *c).map(|(r, _)| r).collect();
         if !replicas.is_empty() {

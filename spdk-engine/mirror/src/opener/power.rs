@@ -13,6 +13,7 @@
 //!
 //! A member whose superblock says that the engine closed in order was flushed then, and got nothing since that was
 //! acknowledged: it is unchanged whatever it is named. That matters when an opening after the close failed half-way.
+//! A replica that ignores flushes is changed all the same (see [`crate::flushes`]), but no host has to detach on its account.
 //!
 //! A member that was not promoted is no help in either case. It was waited for as long as the others allow. When no
 //! member is known to be unchanged and one that was promoted could not be asked, opening fails and is tried again.
@@ -28,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::ReplicaFacts;
 use crate::config::ReplicaId;
+use crate::flushes::may_have_lost_flushed;
 
 /// Which members may be sources.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +52,7 @@ pub(super) struct Recorded {
 /// Whether a member may lack acknowledged writes; `recorded` is `None` when it has no superblock.
 pub(super) fn is_changed(facts: &ReplicaFacts, recorded: Option<&Recorded>) -> bool {
     let unchanged = |r: &Recorded| r.closed || (!r.instance.is_empty() && r.instance == facts.instance);
-    facts.volatile && recorded.is_some_and(|r| !unchanged(r))
+    recorded.is_some_and(|r| (facts.volatile && !unchanged(r)) || may_have_lost_flushed(&r.instance, &facts.instance))
 }
 
 /// Chooses the sources among the promoted members; each with whether it is changed.

@@ -119,9 +119,6 @@ pub struct ReplicaFacts {
     pub meta: bool,
     /// Its disk has a volatile cache: what was written and not flushed is gone when power is lost (rule 1).
     pub volatile: bool,
-    /// Its data plane acknowledges flushes without passing them to that cache (rule 28), so that a power loss can undo writes
-    /// to its superblock.
-    pub ignores_flush: bool,
     /// A text that changes whenever what was not flushed may be gone: names the start of the machine, for devices that
     /// keep data in a process that of the process too. At most [`crate::meta::INSTANCE_BYTES_MAX`] bytes.
     pub instance: String,

@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 use super::bits::MemberBits;
 use super::{OpenAction, OpenError, OpenEvent, Opener};
 use crate::config::{Config, ReplicaId};
+use crate::flushes::{ignores_flushes, may_have_lost_flushed};
 use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
 
 impl Opener {
@@ -51,10 +52,13 @@ impl Opener {
                 continue;
             }
             let superblock = self.superblocks.get(replica);
+            let lost_flushed = superblock
+                .map_or(ignores_flushes(&facts.instance), |s| may_have_lost_flushed(&s.instance, &facts.instance));
+            self.was_clean &= !(lost_flushed && superblock.is_some());
             let Some(rollback) = Rollback::detect(replica, Checkpoint::of(superblock), &next.checkpoints) else {
                 continue;
             };
-            if facts.ignores_flush && superblock.is_none_or(|s| s.instance != facts.instance) {
+            if lost_flushed {
                 next.checkpoints.remove(replica);
                 self.recorded.insert(replica.clone(), super::Recorded::default());
                 self.was_clean = false;

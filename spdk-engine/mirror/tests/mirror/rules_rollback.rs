@@ -202,12 +202,57 @@ fn rule_24_a_replica_that_cannot_be_verified_is_no_source_and_is_not_accused() {
 
 #[test]
 fn rule_24_a_reboot_of_a_replica_that_ignores_flushes_is_a_lost_cache() {
-    let mut b = opened(&NAMES, &[]);
+    let mut b = without_flushes();
     let old = image(&b, 0);
     write_and_rest(&mut b);
-    let rebooted = ReplicaFacts { volatile: true, ignores_flush: true, instance: "boot2".to_owned(), ..facts() };
-    let opened = open(&b.core.record(), &[("a", &old)], &rebooted);
+    let opened = open(&b.core.record(), &[("a", &old)], &booted("2"));
     assert_eq!((opened.result.unwrap().hosts_must_detach, opened.reported), (true, vec![]));
+}
+
+/// An open volume whose replicas ignore flushes.
+fn without_flushes() -> Bench {
+    let mut params = with_bits(&NAMES, &[], 1, &[]);
+    params.legs.iter_mut().for_each(|leg| leg.instance = booted("1").instance);
+    let mut b = Bench::new(params);
+    b.start();
+    b
+}
+
+fn booted(boot: &str) -> ReplicaFacts {
+    ReplicaFacts { volatile: true, instance: mirror_core::instance_ignoring_flushes(boot), ..facts() }
+}
+
+#[test]
+fn rule_28_replicas_that_ignore_flushes_are_resynchronized_after_a_reboot_despite_a_clean_close() {
+    let mut b = without_flushes();
+    write_and_rest(&mut b);
+    let record = close(&mut b);
+    let reopened = |boot| {
+        let params = open(&record, &[("a", &image(&b, 0)), ("b", &image(&b, 1))], &booted(boot)).result.unwrap();
+        assert!(!params.hosts_must_detach);
+        Bench::new(params).core.status().inherited_regions
+    };
+    assert_eq!((reopened("1"), reopened("2")), (0, crate::common::geometry().regions()));
+}
+
+#[test]
+fn rule_28_a_replica_that_ignores_flushes_leaves_after_a_reboot_and_is_copied_in_full() {
+    let mut b = without_flushes();
+    write_and_rest(&mut b);
+    let rebooted = |leg| Input::LegInstance { leg: LegId(leg), instance: booted("2").instance };
+    b.lose(1);
+    b.input(rebooted(1));
+    b.input(Input::LegBack { leg: LegId(1), cache_lost: true });
+    b.settle();
+    b.commit();
+    assert_eq!(b.drops, [(LegId(1), DropReason::CacheLost)]);
+
+    b.disks.insert(LegId(2), image(&b, 1));
+    b.input(Input::AddLeg { leg: LegId(2), replica: replica("b"), local: false, meta: true });
+    b.input(rebooted(2));
+    b.commit();
+    b.settle_meta();
+    assert_eq!(b.core.status().rebuilds[0].total, crate::common::BLOCKS);
 }
 
 #[test]

@@ -79,6 +79,10 @@ impl Owner {
             path: open.map(|open| open.path.clone()).unwrap_or_default(),
             config_number: open.map_or(0, |open| open.config.config_number),
             best_effort: open.is_some_and(|open| open.device.is_best_effort()),
+            flushes_ignored: open.is_some_and(|open| {
+                let is_in_sync = |replica: &String| open.config.in_sync.contains(replica);
+                open.legs.iter().any(|leg| is_in_sync(&leg.replica) && mirror_core::ignores_flushes(&leg.instance))
+            }),
             record_old: self.record_old,
             rollbacks: self
                 .rollbacks
