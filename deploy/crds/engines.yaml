@@ -74,6 +74,9 @@ spec:
               isolated:
                 description: Whether it has a process of its own.
                 type: boolean
+              maintenance:
+                description: Whether the engine runs only for maintenance. It never admits a host.
+                type: boolean
               nodeID:
                 description: "The node it runs on. An engine does not move: the volume is detached and another engine made."
                 maxLength: 253
@@ -343,6 +346,11 @@ spec:
                       - LOST
                       - ERR
                       type: string
+                    outOfSpace:
+                      description: >-
+                        Whether the replica left the in-sync set, or its rebuild ended, because its
+                        disk is full.
+                      type: boolean
                     progressPercent:
                       description: How much of a rebuild is done, 0 to 100; only while it is rebuilt.
                       format: int32

@@ -328,9 +328,19 @@ spec:
                       description: Capacity.
                       format: int64
                       type: integer
+                    storageOrphaned:
+                      description: Space that orphaned replicas reserve.
+                      format: int64
+                      type: integer
                     storageScheduled:
                       default: 0
                       description: Sum of the sizes of the copies placed here.
+                      format: int64
+                      type: integer
+                    storageSnapshots:
+                      description: >-
+                        Space that snapshots occupy. It counts against the same limit as the scheduled
+                        replicas.
                       format: int64
                       type: integer
                     storageUnmanaged:

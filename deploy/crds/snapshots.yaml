@@ -147,6 +147,12 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              epoch:
+                description: Epoch of the volume when the last attempt to take the snapshot began.
+                format: int64
+                maximum: 9007199254740991.0
+                minimum: 0.0
+                type: integer
               error:
                 description: Why the last attempt came to nothing.
                 type: string

@@ -62,8 +62,7 @@ spec:
                       enum:
                       - api
                       - csi-attacher
-                      - csi-controller
-                      - offline-rebuild
+                      - maintenance
                       - snapshot-revert
                       type: string
                   required:

@@ -25,6 +25,10 @@ spec:
       jsonPath: .status.config.size
       name: Size
       type: integer
+    - description: bytes that one replica occupies, including snapshots
+      jsonPath: .status.usedBytes
+      name: Used
+      type: integer
     - jsonPath: .spec.numberOfReplicas
       name: Replicas
       type: integer
@@ -672,6 +676,15 @@ spec:
                 required:
                 - uuid
                 type: object
+              idleAfterEpoch:
+                description: >-
+                  An epoch after which no engine has admitted hosts; absent if the volume was
+                  last attached for hosts.
+                format: int64
+                maximum: 9007199254740991.0
+                minimum: 0.0
+                nullable: true
+                type: integer
               integrity:
                 description: Whether copies hold what was written.
                 nullable: true
@@ -804,9 +817,62 @@ spec:
                     maxItems: 32
                     type: array
                 type: object
+              maintenance:
+                description: |-
+                  Whether the volume is attached only for maintenance: a snapshot, an expansion, a revert, a rebuild or an eviction. No host
+                  can connect, and a request to attach the volume takes precedence.
+                type: boolean
               ownerID:
                 description: The node whose manager acts on this object.
                 type: string
+              rebuildFailures:
+                description: The latest failed rebuild on each disk, the newest last.
+                items:
+                  description: >-
+                    A failed rebuild, or a replica that ran out of space. The entry outlives the
+                    replica and delays the next rebuild on the disk.
+                  properties:
+                    at:
+                      description: Time of the failure.
+                      format: date-time
+                      type: string
+                    cause:
+                      description: Cause of the failure.
+                      properties:
+                        message:
+                          description: The error that the engine or the agent reported.
+                          type: string
+                        outOfSpace:
+                          description: Whether the replica's disk ran out of space.
+                          type: boolean
+                      type: object
+                    count:
+                      description: Number of consecutive failures on the disk.
+                      format: int32
+                      minimum: 0.0
+                      type: integer
+                    diskID:
+                      description: Disk of the replica.
+                      maxLength: 253
+                      type: string
+                    nodeID:
+                      description: Node of the replica.
+                      maxLength: 253
+                      type: string
+                    replica:
+                      description: Name of the replica.
+                      maxLength: 63
+                      type: string
+                  required:
+                  - at
+                  - cause
+                  - count
+                  - diskID
+                  - nodeID
+                  - replica
+                  type: object
+                maxItems: 8
+                type: array
               recordInDoubt:
                 description: "An engine has found that a copy knows more than the record: that is an old one. A recovery ends the doubt."
                 type: boolean
@@ -1049,6 +1115,11 @@ spec:
                     minimum: 0.0
                     type: integer
                 type: object
+              restoreRedundancy:
+                description: |-
+                  Whether the volume had all its replicas in sync before maintenance began. Replicas that maintenance left behind are then
+                  rebuilt even if offline rebuilding is disabled.
+                type: boolean
               revert:
                 description: The latest revert to a snapshot.
                 nullable: true
@@ -1120,7 +1191,7 @@ spec:
                   rule: oldSelf.phase != 'reverting' || self.id == oldSelf.id
               robustness:
                 default: unknown
-                description: How many of the wanted copies are good.
+                description: Health of the volume's replicas.
                 enum:
                 - healthy
                 - degraded
@@ -1158,6 +1229,12 @@ spec:
                     description: Why there was nothing to trim.
                     type: string
                 type: object
+              usedBytes:
+                default: 0
+                description: "Bytes that one replica occupies on its disk, including snapshots: the maximum over the in-sync replicas."
+                format: int64
+                minimum: 0.0
+                type: integer
             type: object
             x-kubernetes-validations:
             - message: config, once there, cannot be taken away

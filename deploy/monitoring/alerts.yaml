@@ -16,7 +16,9 @@ groups:
         annotations:
           summary: "The record of volume {{ $labels.volume }} is in doubt, and nothing is opened"
       - alert: AddaxVolumeDegraded
-        expr: addax_volume_copies_in_sync < addax_volume_copies_wanted
+        expr: >-
+          addax_volume_copies_in_sync < addax_volume_copies_wanted
+          or on (volume) addax_volume_robustness{robustness="degraded"} == 1
         for: 30m
         labels: { severity: warning }
         annotations:

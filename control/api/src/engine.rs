@@ -65,6 +65,10 @@ pub struct EngineSpec {
     #[schemars(length(max = 128), inner(length(min = 1, max = 223)))]
     pub allowed_hosts: Vec<String>,
 
+    /// Whether the engine runs only for maintenance. It never admits a host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub maintenance: bool,
+
     /// On what terms they are served.
     #[serde(default, skip_serializing_if = "is_default")]
     pub terms: Terms,

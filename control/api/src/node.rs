@@ -6,12 +6,14 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::condition::Condition;
+use crate::condition::{self, Condition, ConditionStatus};
 use crate::kubernetes::KubernetesNode;
 use crate::types::is_default;
 
 /// Condition: whether the node's manager and agent are alive.
 pub const CONDITION_READY: &str = "Ready";
+/// Reason of a node that is not ready: its lease has expired.
+pub const NODE_MANAGER_DOWN: &str = "ManagerDown";
 /// Condition of a cordoned node: whether its drain may go on, or what that waits for.
 pub const CONDITION_DRAINABLE: &str = "Drainable";
 /// Bytes of a block that a disk needs to hold copies.
@@ -38,6 +40,25 @@ pub const DISK_FAILED: &str = "DeviceFailed";
 pub const DISK_OVERWRITTEN: &str = "DeviceOverwritten";
 /// Condition of a disk, present only while it is true: the device is larger than the lvstore, and the lvstore cannot grow.
 pub const CONDITION_GROWTH_BLOCKED: &str = "GrowthBlocked";
+/// Reason of a disk that is not ready: its agent has not reported it.
+pub const DISK_NO_INFO: &str = "NoDiskInfo";
+/// Reasons of a disk that is not ready which clear without an operator's action.
+const TRANSIENT_DISK_REASONS: [&str; 7] =
+    [DISK_NO_INFO, "Starting", "Formatting", "DataPlaneDown", "DataPlaneFailed", DISK_FOUND, DISK_REMOVING];
+/// Condition of a disk: whether the disk, or the file system under it, is nearly full.
+pub const CONDITION_LOW_SPACE: &str = "LowSpace";
+
+/// Whether a disk with this `Ready` condition is not ready, and is expected to become ready without an operator's action.
+pub fn is_transient(ready: &Condition) -> bool {
+    ready.status != ConditionStatus::True && TRANSIENT_DISK_REASONS.contains(&ready.reason.as_str())
+}
+
+/// Bytes that replicas and snapshots may reserve on a disk of `capacity` bytes, of which `excluded` bytes are set aside for
+/// others, with `percent` as the over-provisioning percentage.
+pub fn reservation_limit(capacity: i64, excluded: i64, percent: i64) -> i64 {
+    let usable = capacity.saturating_sub(excluded).max(0);
+    i64::try_from(i128::from(usable) * i128::from(percent) / 100).unwrap_or(i64::MAX)
+}
 
 /// What the node should be.
 #[derive(CustomResource, Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -386,6 +407,14 @@ pub struct DiskStatus {
     #[serde(default)]
     pub storage_scheduled: i64,
 
+    /// Space that snapshots occupy. It counts against the same limit as the scheduled replicas.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub storage_snapshots: i64,
+
+    /// Space that orphaned replicas reserve.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub storage_orphaned: i64,
+
     /// The copies placed here, with their sizes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scheduled_replicas: BTreeMap<String, i64>,
@@ -395,6 +424,14 @@ pub struct DiskStatus {
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
+}
+
+impl DiskStatus {
+    /// The `Ready` condition, if the disk is not ready for a reason that needs an operator.
+    pub fn failure(&self) -> Option<&Condition> {
+        let ready = condition::get(&self.conditions, CONDITION_READY)?;
+        (ready.status != ConditionStatus::True && !is_transient(ready)).then_some(ready)
+    }
 }
 
 /// Space of the file system under a disk file. Changes of less than one percent that other files cause are not reported.

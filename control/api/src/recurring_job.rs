@@ -149,7 +149,7 @@ impl RecurringJobSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Task {
-    /// Take a snapshot of the volume if it is attached, then delete those of this job that are not to stay.
+    /// Take a snapshot of the volume unless it is unchanged since the job's last one, then apply the job's retention.
     #[default]
     Snapshot,
     /// Delete snapshots that no copy has any more, and those of recurring jobs that are gone.
@@ -256,7 +256,7 @@ pub enum JobPhase {
     Running,
     /// All was done.
     Done,
-    /// There was nothing to do it on, or it was too late.
+    /// There was nothing to do: the volume is unchanged, or has no mounted file system to trim.
     Skipped,
     /// It could not be done. The next run tries again.
     Failed,

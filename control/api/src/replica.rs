@@ -12,6 +12,8 @@ use crate::types::{Address, DesiredState, InstanceState, is_default};
 
 /// Condition: whether the copy could be started.
 pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
+/// Reason of [`CONDITION_INSTANCE_READY`]: the disk has too little unreserved space to create the replica.
+pub const REASON_NO_SPACE: &str = "NoSpace";
 /// Condition: why a deletion waits.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 
@@ -95,6 +97,44 @@ pub struct ReplicaSpec {
     /// How often a rebuild of it has failed since it was last in sync.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rebuild_retry_count: u32,
+
+    /// Cause of the last failure; absent once the replica is in sync again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_failure: Option<ReplicaFailure>,
+
+    /// Confirms that the deletion of this replica may lose snapshots that no other replica holds. `addax node rm` and
+    /// `addax disk remove --force` set it after asking.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub confirm_loss: bool,
+}
+
+/// Why a replica left the in-sync set, or could not be rebuilt.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ReplicaFailure {
+    /// The error that the engine or the agent reported.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub message: String,
+    /// Whether the replica's disk ran out of space.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub out_of_space: bool,
+}
+
+/// Bytes that a replica of `size` bytes reserves on a disk with clusters of `cluster` bytes: its data and an upper bound of its
+/// metadata area, each in whole clusters. Returns `size` if the cluster size is not known (0).
+pub fn reserved_bytes(size: i64, cluster: i64) -> i64 {
+    if cluster <= 0 {
+        return size;
+    }
+    // The metadata area has one 4 KiB page of checksums and a few bytes for each MiB, and a header.
+    let metadata = size / 250 + 128 * 1024;
+    whole_clusters(size, cluster).saturating_add(whole_clusters(metadata, cluster))
+}
+
+/// Rounds `size` up to a multiple of `cluster`; both are in bytes. Returns `size` if the cluster size is not known (0).
+pub fn whole_clusters(size: i64, cluster: i64) -> i64 {
+    let cluster = cluster.max(1);
+    size.saturating_add(cluster - 1) / cluster * cluster
 }
 
 /// How many snapshots of others a replica's data can rest on: clones of clones of clones.
@@ -172,6 +212,14 @@ pub struct ReplicaStatus {
     pub conditions: Vec<Condition>,
 }
 
+impl ReplicaStatus {
+    /// Bytes that the replica occupies on its disk, including snapshots.
+    pub fn used_bytes(&self) -> i64 {
+        let snapshots = self.snapshots.iter().flatten().map(|(_, snapshot)| snapshot.allocated_bytes);
+        snapshots.fold(self.allocated_bytes, i64::saturating_add)
+    }
+}
+
 /// What a replica has under the name of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -183,6 +231,9 @@ pub struct SnapshotCopy {
     /// Whether it missed the snapshot and got it whole from others: then it has it, whatever the record lists.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copied: bool,
+    /// Why the last attempt to delete the snapshot from this replica failed.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub deletion_error: String,
 }
 
 /// How far a replica is with a snapshot that it gets from others.

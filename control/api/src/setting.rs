@@ -321,13 +321,15 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: STORAGE_MINIMAL_AVAILABLE_PERCENTAGE,
         type_: SettingType::Integer { min: 0, max: 100 },
         default: "10",
-        doc: "Percentage of a disk that must stay free when a copy is placed on it.",
+        doc: "Percentage of a disk that must stay free when a replica is placed on it. A disk with less free space has the \
+              condition LowSpace.",
     },
     SettingInfo {
         name: STORAGE_OVER_PROVISIONING_PERCENTAGE,
         type_: SettingType::Integer { min: 0, max: 10000 },
         default: "100",
-        doc: "How much may be promised of a disk's capacity (without what is reserved), in percent of it.",
+        doc: "Limit for the sizes of a disk's replicas plus the space that their snapshots occupy, in percent of the disk's \
+              capacity excluding storageReserved. Above 100, writes can fail on a full disk.",
     },
     SettingInfo {
         name: STORAGE_RESERVED_PERCENTAGE_FOR_DEFAULT_DISK,

@@ -28,7 +28,9 @@ pub const REASON_TAKEN: &str = "Taken";
 pub const REASON_LOST: &str = "Lost";
 /// [`CONDITION_READY`]: the volume has as many snapshots, or as large ones, as it may.
 pub const REASON_LIMIT_REACHED: &str = "LimitReached";
-/// [`CONDITION_READY`]: no engine runs that could take it.
+/// [`CONDITION_READY`]: a disk has too little unreserved space for the snapshot.
+pub const REASON_NO_SPACE: &str = "NoSpace";
+/// [`CONDITION_READY`]: the volume's engine is not running yet. A detached volume is attached automatically.
 pub const REASON_NOT_ATTACHED: &str = "NotAttached";
 /// [`CONDITION_READY`]: the last attempt has failed; there will be another one.
 pub const REASON_FAILED: &str = "Failed";
@@ -109,6 +111,11 @@ pub struct SnapshotStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub tree_version: u64,
+
+    /// Epoch of the volume when the last attempt to take the snapshot began.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub epoch: u64,
 
     /// The snapshot before it, by name; empty for the oldest one that there is.
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -12,6 +12,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Time;
 use crate::access::{Frontend, Qos, Reservations, SECRET_NAME};
 use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
@@ -19,6 +20,7 @@ use crate::kubernetes::Workload;
 use crate::placement::{AutoBalance, DataLocality, Isolation};
 use crate::recovery::{DiscardedReplica, RecoveryAccount, RecoveryRequest};
 use crate::recurring_job::JobRuns;
+use crate::replica::ReplicaFailure;
 use crate::revert::{RevertRequest, RevertStatus};
 use crate::types::{Address, is_default};
 
@@ -29,8 +31,17 @@ pub const MAX_SIZE_BYTES: i64 = 64 * 1024 * 1024 * 1024 * 1024;
 pub const CONDITION_SCHEDULED: &str = "Scheduled";
 /// Condition: whether the replicas that an engine needs are running.
 pub const CONDITION_REPLICAS_READY: &str = "ReplicasReady";
-/// Condition: whether the volume has all its copies. Its transition time starts the wait for a new replica.
+/// Condition: why the engine is not running; absent while it runs. It stays after a detachment if the engine could not open
+/// the volume although its replicas were healthy.
+pub const CONDITION_ENGINE_READY: &str = "EngineReady";
+/// Condition: whether the volume has the requested number of healthy replicas, and what is wrong with the others. Its
+/// transition time starts the wait for a new replica.
 pub const CONDITION_REDUNDANT: &str = "Redundant";
+/// Condition: whether missing replicas are being rebuilt; if not, why, when the next rebuild begins and why the last one failed.
+/// Absent while no replica is missing.
+pub const CONDITION_REBUILDING: &str = "Rebuilding";
+/// Condition: why a replica that is evicted, deleted or surplus is still part of the volume; absent if there is none.
+pub const CONDITION_REMOVAL_PENDING: &str = "ReplicaRemovalPending";
 /// Condition: whether the arbiter record is there.
 pub const CONDITION_INITIALISED: &str = "Initialised";
 /// Condition: why the volume does not have the size that is wanted; absent when it has.
@@ -70,6 +81,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     printcolumn(name = "State", type_ = "string", json_path = ".status.state"),
     printcolumn(name = "Robustness", type_ = "string", json_path = ".status.robustness"),
     printcolumn(name = "Size", type_ = "integer", json_path = ".status.config.size", description = "in bytes, as hosts see it"),
+    printcolumn(name = "Used", type_ = "integer", json_path = ".status.usedBytes", description = "bytes that one replica occupies, including snapshots"),
     printcolumn(name = "Replicas", type_ = "integer", json_path = ".spec.numberOfReplicas"),
     printcolumn(name = "Node", type_ = "string", json_path = ".status.currentNodeID", description = "where the engine runs"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
@@ -339,9 +351,34 @@ pub struct VolumeStatus {
     #[serde(default)]
     pub state: VolumeState,
 
-    /// How many of the wanted copies are good.
+    /// Whether the volume is attached only for maintenance: a snapshot, an expansion, a revert, a rebuild or an eviction. No host
+    /// can connect, and a request to attach the volume takes precedence.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub maintenance: bool,
+
+    /// Health of the volume's replicas.
     #[serde(default)]
     pub robustness: Robustness,
+
+    /// Bytes that one replica occupies on its disk, including snapshots: the maximum over the in-sync replicas.
+    #[serde(default)]
+    #[schemars(range(min = 0))]
+    pub used_bytes: i64,
+
+    /// An epoch after which no engine has admitted hosts; absent if the volume was last attached for hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 9007199254740991_i64))]
+    pub idle_after_epoch: Option<u64>,
+
+    /// Whether the volume had all its replicas in sync before maintenance began. Replicas that maintenance left behind are then
+    /// rebuilt even if offline rebuilding is disabled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restore_redundancy: bool,
+
+    /// The latest failed rebuild on each disk, the newest last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8))]
+    pub rebuild_failures: Vec<RebuildFailure>,
 
     /// The node where the engine runs, or ran last while the volume is not yet detached.
     #[serde(default, rename = "currentNodeID", skip_serializing_if = "String::is_empty")]
@@ -431,6 +468,32 @@ impl VolumeStatus {
     }
 }
 
+/// Maximum number of entries in `status.rebuildFailures`.
+pub const REBUILD_FAILURES_MAX: usize = 8;
+
+/// A failed rebuild, or a replica that ran out of space. The entry outlives the replica and delays the next rebuild on the disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RebuildFailure {
+    /// Name of the replica.
+    #[schemars(length(max = 63))]
+    pub replica: String,
+    /// Node of the replica.
+    #[serde(rename = "nodeID")]
+    #[schemars(length(max = 253))]
+    pub node_id: String,
+    /// Disk of the replica.
+    #[serde(rename = "diskID")]
+    #[schemars(length(max = 253))]
+    pub disk_id: String,
+    /// Time of the failure.
+    pub at: Time,
+    /// Cause of the failure.
+    pub cause: ReplicaFailure,
+    /// Number of consecutive failures on the disk.
+    pub count: u32,
+}
+
 /// What came of a trim of a volume's file systems.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -515,11 +578,11 @@ impl VolumeState {
     }
 }
 
-/// How many of the wanted copies are good.
+/// Health of a volume's replicas, whether or not the volume is attached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Robustness {
-    /// All wanted copies have every acknowledged write.
+    /// The requested number of replicas are in sync, reachable and on working disks.
     Healthy,
     /// Fewer than wanted, but enough to go on.
     Degraded,

@@ -92,10 +92,8 @@ pub enum TicketType {
     Api,
     /// The CSI driver, for a workload.
     CsiAttacher,
-    /// The CSI driver, to take a snapshot of a detached volume or to make it larger.
-    CsiController,
-    /// A rebuild of a detached volume.
-    OfflineRebuild,
+    /// A snapshot, an expansion, a rebuild or an eviction of a detached volume; no host may connect for it.
+    Maintenance,
     /// A revert of a detached volume to a snapshot; no host may connect for it.
     SnapshotRevert,
 }
@@ -111,8 +109,7 @@ impl TicketType {
         match self {
             Self::Api => 1000,
             Self::CsiAttacher => 900,
-            Self::CsiController => 850,
-            Self::OfflineRebuild => 800,
+            Self::Maintenance => 800,
             Self::SnapshotRevert => 1100,
         }
     }

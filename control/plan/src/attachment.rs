@@ -11,13 +11,13 @@
 use std::collections::BTreeMap;
 
 use addax_api::volume::VolumeState;
-use addax_api::volume_attachment::{Ticket, TicketStatus};
-use addax_api::{Volume, VolumeAttachment};
+use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketStatus, TicketType};
+use addax_api::{NAMESPACE, ResourceExt, Volume, VolumeAttachment, VolumeAttachmentStatus};
 use jiff::Timestamp;
 
 use crate::action::Action;
 use crate::observed::{Observed, Tabled};
-use crate::volume::held;
+use crate::volume::{attachment_obstacle, held};
 use crate::write;
 
 /// What is to be done for an attachment now.
@@ -33,7 +33,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         .spec
         .tickets
         .iter()
-        .map(|(id, ticket)| (id.clone(), judge(observed, volume, old, node, ticket, now)))
+        .map(|(id, ticket)| (id.clone(), judge(observed, volume, old, node, (id, ticket), now)))
         .collect();
     new.status.get_or_insert_default().tickets = tickets;
     let mut actions = write::patches(volume, &attached);
@@ -76,48 +76,68 @@ fn state(volume: &Volume) -> VolumeState {
     volume.status.as_ref().map_or(VolumeState::Creating, |status| status.state)
 }
 
+/// How the holder of a ticket withdraws it.
+pub fn release(volume: &str, id: &str, ticket: &Ticket) -> String {
+    match ticket.type_ {
+        TicketType::Api if id == TICKET_CLI => format!("run `addax volume detach {volume}`"),
+        TicketType::Api => format!("remove the ticket with `kubectl -n {NAMESPACE} edit axva {volume}`"),
+        TicketType::CsiAttacher => {
+            format!("stop the pods that use the volume (`kubectl -n {NAMESPACE} describe axv {volume}` lists them)")
+        }
+        TicketType::Maintenance | TicketType::SnapshotRevert => "wait for the maintenance to end".to_owned(),
+    }
+}
+
+/// Why the tickets of a volume are not satisfied; `None` if one is, or there is none.
+pub(crate) fn obstacle(status: Option<&VolumeAttachmentStatus>) -> Option<&str> {
+    let tickets = &status?.tickets;
+    tickets
+        .values()
+        .next()
+        .filter(|_| !tickets.values().any(|ticket| ticket.satisfied))
+        .map(|first| first.message.as_str())
+}
+
 fn judge(
     observed: &Observed,
     volume: &Volume,
     attachment: &VolumeAttachment,
     node: &str,
-    ticket: &Ticket,
+    (id, ticket): (&str, &Ticket),
     now: Timestamp,
 ) -> TicketStatus {
     let refused = |message: String| TicketStatus { satisfied: false, message };
     let wanted = ticket.node_id.as_str();
+    let name = volume.name_any();
     if observed.nodes.get(wanted).is_none() {
-        return refused(format!("there is no node {wanted}"));
+        return refused(format!("there is no node {wanted}; to withdraw the request, {}", release(&name, id, ticket)));
     }
-    if !node.is_empty() && node != wanted {
-        let holders: Vec<&str> = attachment
-            .spec
-            .tickets
-            .iter()
-            .filter(|(_, other)| other.node_id == node)
-            .map(|(id, _)| id.as_str())
-            .collect();
-        return refused(format!(
-            "the volume is attached to node {node} for ticket {}: that one must go first",
-            holders.join(", ")
-        ));
+    if node != wanted && !observed.is_alive(wanted, now) {
+        return refused(format!("node {wanted} does not respond; start it, or {}", release(&name, id, ticket)));
     }
-    if node.is_empty() && !observed.is_alive(wanted, now) {
-        return refused(format!("node {wanted} gives no sign of life"));
+    let holder = attachment.spec.tickets.iter().find(|(_, other)| other.node_id == node);
+    if let Some((id, holder)) = holder.filter(|_| node != wanted) {
+        let remedy = release(&name, id, holder);
+        return refused(format!("the volume is attached to node {node} for ticket {id}; to detach it first, {remedy}"));
     }
     if let Some(why) = held(volume) {
         return refused(format!("the volume is held: {why}"));
     }
     let current = volume.status.as_ref().map_or("", |status| status.current_node_id.as_str());
+    let shuts_out = ticket.type_.is_for_hosts() && volume.status.as_ref().is_some_and(|status| status.maintenance);
+    let waiting = |what: &str| match attachment_obstacle(volume) {
+        Some(why) => refused(format!("{what}: {why}")),
+        None => refused(what.to_owned()),
+    };
     match state(volume) {
-        VolumeState::Attached if node == wanted && current == wanted => {
+        VolumeState::Attached if node == wanted && current == wanted && !shuts_out => {
             TicketStatus { satisfied: true, message: String::new() }
         }
-        VolumeState::Creating => refused("the volume is still being created".to_owned()),
+        VolumeState::Creating => waiting("the volume is still being created"),
         VolumeState::Deleting => refused("the volume is being deleted".to_owned()),
         _ if volume.is_deleting() && node.is_empty() => refused("the volume is being deleted".to_owned()),
-        VolumeState::Detaching => refused("the volume is still being detached".to_owned()),
-        _ => refused("the volume is being attached".to_owned()),
+        VolumeState::Detaching => waiting("the volume is still being detached"),
+        _ => waiting("the volume is being attached"),
     }
 }
 
@@ -169,7 +189,10 @@ mod tests {
         let seen =
             seen().with(detached()).with(node("n2").dead()).with(attachment("v").ticket("a", TicketType::Api, "n2"));
         assert_eq!(chosen(&seen), "");
-        assert_eq!(message(&seen, "a"), "node n2 gives no sign of life");
+        assert_eq!(
+            message(&seen, "a"),
+            "node n2 does not respond; start it, or remove the ticket with `kubectl -n addax-system edit axva v`"
+        );
         let other =
             seen.with(attachment("v").ticket("a", TicketType::Api, "n2").ticket("b", TicketType::CsiAttacher, "n1"));
         assert_eq!(chosen(&other), "n1");
@@ -212,7 +235,7 @@ mod tests {
         /// Whatever the tickets, the winner is theirs, and none outranks it.
         #[test]
         fn no_ticket_outranks_the_winner(tickets in proptest::collection::btree_map("[a-d]{1,2}", (0..3_usize, 1..3_usize), 1..6)) {
-            let types = [TicketType::Api, TicketType::CsiAttacher, TicketType::OfflineRebuild];
+            let types = [TicketType::Api, TicketType::CsiAttacher, TicketType::Maintenance];
             let mut wishes = attachment("v");
             for (id, (type_, node)) in &tickets {
                 wishes = wishes.ticket(id, types[*type_], &format!("n{node}"));

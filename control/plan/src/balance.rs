@@ -33,10 +33,6 @@ pub(crate) fn local_node<'a>(pass: &Pass<'a>) -> Option<&'a str> {
     tickets.any(|ticket| ticket.node_id == spec.node_id && ticket.type_.is_for_hosts()).then_some(&spec.node_id)
 }
 
-fn members<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p Replica> {
-    config.in_sync.iter().filter_map(|name| pass.replicas.get(name)).collect()
-}
-
 fn flaws(pass: &Pass<'_>, copies: &[&Replica]) -> Flaws {
     Flaws::of(pass.observed, &replenish::request(pass, copies.iter().copied().map(Place::of).collect()))
 }
@@ -50,7 +46,7 @@ pub(crate) fn without<'a>(pass: &Pass<'a>, copies: &[&Replica], one: &Replica) -
 /// Whether hosts have to wait for the copy to come to their node. Those that are served already go on.
 pub(crate) fn hosts_wait(pass: &Pass<'_>) -> bool {
     let is_strict = pass.old.spec.data_locality == DataLocality::StrictLocal;
-    let is_remote = |config| flaws(pass, &members(pass, config)).remote;
+    let is_remote = |config| flaws(pass, &pass.in_sync(config).collect::<Vec<_>>()).remote;
     is_strict && pass.state() != VolumeState::Attached && pass.config().is_some_and(is_remote)
 }
 
@@ -68,7 +64,7 @@ impl<'p> Restless<'p> {
         if !balances && spec.data_locality == DataLocality::Disabled {
             return None;
         }
-        let (copies, wanted) = (members(pass, config), spec.number_of_replicas as usize);
+        let (copies, wanted) = (pass.in_sync(config).collect::<Vec<_>>(), spec.number_of_replicas as usize);
         let is_complete = copies.len() == wanted && evict::staying(pass, config).len() == wanted;
         let flaws = flaws(pass, &copies);
         (is_complete && (flaws.remote || (balances && flaws != Flaws::default()))).then_some(Self {
@@ -159,7 +155,7 @@ pub(crate) fn judge(pass: &mut Pass<'_>, config: &VolumeConfig) {
         condition::remove(&mut pass.status().conditions, CONDITION_LOCAL);
         return;
     };
-    if !flaws(pass, &members(pass, config)).remote {
+    if !flaws(pass, &pass.in_sync(config).collect::<Vec<_>>()).remote {
         return pass.set_condition(CONDITION_LOCAL, true, "Local", "");
     }
     let (reason, message) = match Restless::of(pass, config).filter(|_| incoming(pass, config).is_none()) {

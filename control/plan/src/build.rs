@@ -248,6 +248,7 @@ impl AgentBuilder {
         let mut known = self.disk(name, size);
         if let Some(disk) = known.view.disks.get_mut(name) {
             disk.wish.create = true;
+            disk.wish.over_provisioning = Some(100);
             disk.wish.uuid = disk.uuid.clone();
         }
         known
@@ -311,7 +312,7 @@ impl Part for AgentBuilder {
 pub(crate) struct FailurePart(String, CallTarget, CallFailure);
 
 pub(crate) fn failure(node: &str, target: CallTarget, message: &str, retry_at: i64) -> FailurePart {
-    let failure = CallFailure { message: message.to_owned(), retry_at: at(retry_at), over: false };
+    let failure = CallFailure { message: message.to_owned(), retry_at: at(retry_at), over: false, no_space: false };
     FailurePart(node.to_owned(), target, failure)
 }
 

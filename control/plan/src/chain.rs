@@ -15,7 +15,7 @@ use jiff::Timestamp;
 
 use crate::action::{Action, AgentCall, CallTarget, SnapshotCopying};
 use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
-use crate::source;
+use crate::{health, source};
 
 /// What a replica is to be told to get now, by what its agent tells of it.
 pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, now: Timestamp) -> Vec<Action> {
@@ -62,7 +62,8 @@ fn missed<'a>(
 ) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
     let (name, volume) = (replica.name_any(), replica.spec.volume_name.as_str());
     let config = serving(observed.volumes.get(volume)?)?;
-    let quiet = config.is_in_sync(&name) && config.rebuilding.is_empty();
+    // The record of a detached volume may name a rebuild that was interrupted.
+    let quiet = config.is_in_sync(&name) && (config.rebuilding.is_empty() || observed.engine_of(volume).is_none());
     if !quiet || seen.state != InstanceState::Running || seen.snapshots.is_none() || replica.is_deleting() {
         return None;
     }
@@ -82,7 +83,8 @@ fn serving(volume: &Volume) -> Option<&VolumeConfig> {
 fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> Option<(String, Vec<(String, String)>)> {
     let own = replica.name_any();
     let address = |name: &String| {
-        let holder = observed.replicas.get(name).filter(|holder| !holder.is_deleting() && *name != own)?;
+        // A replica that is being deleted keeps running while it holds the last copy of a snapshot.
+        let holder = observed.replicas.get(name).filter(|_| *name != own)?;
         let runs = holder.status.as_ref().is_some_and(|status| status.current_state == InstanceState::Running);
         let agent = observed.agent_address(&holder.spec.node_id).filter(|_| runs)?;
         Some((name.clone(), agent.to_owned()))
@@ -99,34 +101,31 @@ fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> O
     (!holders.is_empty()).then_some((String::new(), holders))
 }
 
-fn has(status: &SnapshotStatus, replica: &str) -> bool {
+/// Whether the replica's agent has reported that it holds the snapshot.
+pub(crate) fn has(status: &SnapshotStatus, replica: &str) -> bool {
     status.replicas.get(replica).is_some_and(|holder| holder.seen)
 }
 
-/// Whether the replica has a snapshot, or may just have taken one, that no other copy in sync is known to have.
-pub(crate) fn is_last_holder(observed: &Observed, volume: &str, config: &VolumeConfig, replica: &str) -> bool {
-    let wanted = observed.snapshots.of_volume(volume).filter(|snapshot| !snapshot.is_deleting());
-    wanted.filter_map(|snapshot| snapshot.status.as_ref()).any(|status| {
-        let is_latest = status.attempt.as_ref().is_some_and(|attempt| attempt.uuid == config.snapshots.last);
-        let elsewhere = config.in_sync.iter().any(|other| other != replica && has(status, other));
-        is_latest || (status.replicas.contains_key(replica) && !elsewhere)
-    })
+/// Whether the replica missed the snapshot and has copied all of it from other replicas.
+pub(crate) fn has_copied(replica: &Replica, uuid: &str) -> bool {
+    let listed = replica.status.as_ref().and_then(|status| status.snapshots.as_ref()?.get(uuid));
+    listed.is_some_and(|snapshot| snapshot.copied)
 }
 
-/// The copies in sync that lack a snapshot, each with how far it is with that.
-pub(crate) fn lacking(observed: &Observed, volume: &Volume, status: &SnapshotStatus) -> Vec<String> {
-    let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
-    let lacks =
-        config.into_iter().flat_map(|config| &config.in_sync).filter(|name| !status.replicas.contains_key(*name));
-    let told = |name: &String| {
-        let progress = observed.replicas.get(name).and_then(|replica| replica.status.as_ref()?.copying.as_ref());
-        match progress.filter(|progress| progress.snapshot == status.uuid) {
-            Some(progress) if !progress.message.is_empty() => format!("{name} ({})", progress.message),
-            Some(progress) => format!("{name} ({} %)", progress.percent),
-            None => name.clone(),
+/// The in-sync replicas that lack a snapshot, each with its progress or the reason why it makes none.
+pub(crate) fn lacking(observed: &Observed, volume: &str, status: &SnapshotStatus, now: Timestamp) -> Vec<String> {
+    let in_sync = observed.config_of(volume).into_iter().flat_map(|config| &config.in_sync);
+    let describe = |name: &String| {
+        let Some(replica) = observed.replicas.get(name) else { return name.clone() };
+        match (health::fault(observed, replica, now), replica.status.as_ref().and_then(|own| own.copying.as_ref())) {
+            (Some(fault), _) => format!("{name} ({fault})"),
+            // Snapshots are copied in order, so an error with an older one delays this one too.
+            (_, Some(progress)) if !progress.message.is_empty() => format!("{name} ({})", progress.message),
+            (_, Some(progress)) if progress.snapshot == status.uuid => format!("{name} ({} %)", progress.percent),
+            _ => name.clone(),
         }
     };
-    lacks.map(told).collect()
+    in_sync.filter(|name| !status.replicas.contains_key(*name)).map(describe).collect()
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use addax_api::access::Terms;
 use addax_api::condition;
-use addax_api::engine::{CONDITION_INSTANCE_READY, Mode, ReplicaMode};
+use addax_api::engine::{CONDITION_INSTANCE_READY, FailureCause, Mode, ReplicaMode};
 use addax_api::volume::Consistency;
 use addax_api::{DesiredState, Engine, InstanceState, ReplicaAddress};
 use jiff::Timestamp;
@@ -139,7 +139,7 @@ impl<'a> Pass<'a> {
         condition::set(&mut status.conditions, CONDITION_INSTANCE_READY, running, reason, &status.message, now);
     }
 
-    /// The engine's view of each replica; one whose addition was refused is out, with the reason.
+    /// The engine's view of each replica; one whose addition failed is out. Failed additions and removals show their error.
     fn replica_modes(&self) -> BTreeMap<String, ReplicaMode> {
         let Some(seen) = self.seen() else {
             return BTreeMap::new();
@@ -152,13 +152,16 @@ impl<'a> Pass<'a> {
         for name in self.engine.spec.replica_addresses.keys() {
             let failure = self.failure(&self.member(name)).filter(|failure| self.now < failure.retry_at);
             if let (Some(failure), false) = (failure, modes.contains_key(name)) {
-                let refused = ReplicaMode {
-                    mode: Mode::ERR,
-                    progress_percent: None,
-                    message: failure.message.clone(),
-                    cause: None,
-                };
+                let cause = failure.no_space.then_some(FailureCause::OutOfSpace);
+                let refused =
+                    ReplicaMode { mode: Mode::ERR, progress_percent: None, message: failure.message.clone(), cause };
                 modes.insert(name.clone(), refused);
+            }
+        }
+        for (name, mode) in modes.iter_mut().filter(|(name, _)| !self.engine.spec.replica_addresses.contains_key(*name))
+        {
+            if let Some(failure) = self.failure(&self.member(name)) {
+                mode.message.clone_from(&failure.message);
             }
         }
         modes
@@ -355,8 +358,6 @@ fn mode(member: &AgentMember) -> ReplicaMode {
 
 #[cfg(test)]
 mod tests {
-    use addax_api::engine::FailureCause;
-
     use super::*;
     use crate::build::{address, agent, at, calls, engine, failure, node, observed, replica, volume};
 

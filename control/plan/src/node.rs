@@ -18,20 +18,22 @@ pub(crate) mod moves;
 
 use addax_api::condition;
 use addax_api::node::{
-    BLOCK_SIZE, CONDITION_GROWTH_BLOCKED, CONDITION_READY, CONDITION_SCHEDULABLE, DISK_DUPLICATE, DISK_FOUND,
-    DISK_REMOVING, DiskSpec, DiskStatus, DiskType,
+    BLOCK_SIZE, CONDITION_GROWTH_BLOCKED, CONDITION_LOW_SPACE, CONDITION_READY, CONDITION_SCHEDULABLE, DISK_DUPLICATE,
+    DISK_FOUND, DISK_NO_INFO, DISK_REMOVING, DiskSpec, DiskStatus, DiskType,
 };
+use addax_api::replica::reserved_bytes;
 use addax_api::setting::Settings;
 use addax_api::{LABEL_NODE, NAMESPACE, Node, NodeSpec, ResourceExt};
 use jiff::Timestamp;
 
 use crate::action::{Action, AgentCall, CallTarget, Object};
+use crate::injected::Bug;
 use crate::observed::{AgentDisk, AgentView, DiskWish, Observed};
 use crate::scheduler::scheduled_replicas;
 use crate::{kubernetes, write};
 
-/// The agent has told nothing of a disk.
-const NO_DISK_INFO: &str = "NoDiskInfo";
+/// A disk that was nearly full stays so until its free space exceeds the threshold by this percentage of its capacity.
+const LOW_SPACE_HYSTERESIS_PERCENT: i64 = 2;
 
 /// What is to be done for a node now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -90,6 +92,8 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         let status = node.status.as_ref().and_then(|status| status.disk_status.get(disk));
         status.map(|disk| disk.disk_uuid.clone()).unwrap_or_default()
     };
+    let over_provisioning = u32::try_from(observed.settings_in_force().storage_over_provisioning_percentage).ok();
+    let over_provisioning = over_provisioning.filter(|_| !Bug::NoReservationLimit.is_enabled());
     let put = new.spec.disks.iter().filter(|(_, spec)| ready || spec.released).filter_map(|(disk, spec)| {
         let seen = agent.disks.get(disk);
         let forget = || seen.map(|_| moves::give_up(agent, disk, true));
@@ -107,7 +111,8 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
             return forget();
         }
         // What is only about to be written may not come to stand: another node may have it by then.
-        let wish = wish(spec, if known(old, disk) == uuid { uuid } else { String::new() });
+        let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
+        let wish = DiskWish { over_provisioning, ..wish(spec, uuid) };
         seen.is_none_or(|seen| seen.wish != wish).then(|| AgentCall::PutDisk { disk: disk.clone(), wish })
     });
     let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
@@ -162,6 +167,8 @@ fn wish(spec: &DiskSpec, uuid: String) -> DiskWish {
         erase: spec.erase.clone(),
         uuid,
         device: spec.device.clone(),
+        reserved: spec.storage_reserved,
+        over_provisioning: None,
     }
 }
 
@@ -197,7 +204,7 @@ fn with_reserve(observed: &Observed, spec: &DiskSpec) -> DiskSpec {
 
 fn readiness(observed: &Observed, name: &str, now: Timestamp) -> (bool, &'static str, &'static str) {
     if !observed.is_alive(name, now) {
-        (false, "ManagerDown", "the node's manager gives no sign of life")
+        (false, addax_api::node::NODE_MANAGER_DOWN, "the node's manager does not renew its lease")
     } else if observed.agent(name).is_none() {
         (false, "AgentDown", "the node's agent does not answer")
     } else {
@@ -231,7 +238,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         _ if let Some(other) = twin(observed, node, disk, spec, &uuid) => {
             Some((DISK_DUPLICATE, moves::duplicate(node, spec, other)))
         }
-        (None, None) => Some((NO_DISK_INFO, "the agent has not told of this disk".to_owned())),
+        (None, None) => Some((DISK_NO_INFO, "the agent has not told of this disk".to_owned())),
         (None, Some(failure)) => Some(("Refused", failure.message.clone())),
         (Some(seen), _) if seen.reason == "NotEmpty" && seen.wish.create && !spec.create => {
             Some(("Starting", "the disk is being imported".to_owned()))
@@ -256,6 +263,12 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         status.fingerprint = seen.fingerprint.clone();
         if refused.is_none() {
             measure(status, seen, now);
+            low_space(observed, (node, disk), seen, status, now);
+            let replicas = agent.into_iter().flat_map(|agent| &agent.replicas);
+            let orphans =
+                replicas.filter(|(name, replica)| replica.disk == disk && observed.replicas.get(name).is_none());
+            status.storage_orphaned =
+                orphans.map(|(_, orphan)| reserved_bytes(orphan.size_bytes, seen.cluster_bytes)).sum();
         }
     }
     status.scheduled_replicas = scheduled_replicas(observed, node, disk, status.cluster_size).collect();
@@ -286,6 +299,33 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     condition::set(conditions, CONDITION_SCHEDULABLE, schedulable, reason, &message, now);
 }
 
+/// Sets the condition `LowSpace`. Its message does not contain the free space, which changes with every write.
+fn low_space(
+    observed: &Observed,
+    (node, disk): (&str, &str),
+    seen: &AgentDisk,
+    status: &mut DiskStatus,
+    now: Timestamp,
+) {
+    let was_low = condition::is_true(&status.conditions, CONDITION_LOW_SPACE);
+    let minimal = observed.settings_in_force().storage_minimal_available_percentage.max(1);
+    let percent = minimal + if was_low { LOW_SPACE_HYSTERESIS_PERCENT } else { 0 };
+    if seen.available_bytes >= seen.size_bytes / 100 * percent {
+        condition::set(&mut status.conditions, CONDITION_LOW_SPACE, false, "EnoughSpace", "", now);
+        return;
+    }
+    let is_file_system = seen.file_system.is_some_and(|space| space.available < seen.size_bytes - seen.used_bytes);
+    let (reason, place, remedy) = match is_file_system {
+        true => ("FileSystemNearlyFull", " in the file system under the disk file", "free space in that file system"),
+        false => ("DiskNearlyFull", "", "enlarge the disk"),
+    };
+    let message = format!(
+        "less than {minimal} % of the disk's capacity is free{place}, and replicas that run out of space leave the in-sync \
+         set; delete snapshots or volumes, {remedy}, or run `addax disk evict {node} {disk}`"
+    );
+    condition::set(&mut status.conditions, CONDITION_LOW_SPACE, true, reason, &message, now);
+}
+
 fn measure(status: &mut DiskStatus, seen: &AgentDisk, now: Timestamp) {
     status.disk_uuid = seen.uuid.clone();
     status.lvstore = seen.lvstore.clone();
@@ -296,6 +336,7 @@ fn measure(status: &mut DiskStatus, seen: &AgentDisk, now: Timestamp) {
     status.storage_available = seen.available_bytes;
     status.storage_used = seen.used_bytes;
     status.file_system = seen.file_system;
+    status.storage_snapshots = seen.snapshot_bytes;
     status.storage_unmanaged = seen.unmanaged_bytes;
     status.unmanaged_count = seen.unmanaged_count;
     status.unmanaged = seen.unmanaged.clone();
@@ -348,7 +389,8 @@ mod tests {
     fn the_agent_is_told_of_disks_and_of_those_that_went() {
         let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("old", GIB));
         let asked = calls(&plan(&observed, "n1", at(0)));
-        let wish = DiskWish { path: "/disks/d".to_owned(), create: true, ..DiskWish::default() };
+        let wish =
+            DiskWish { path: "/disks/d".to_owned(), create: true, over_provisioning: Some(100), ..DiskWish::default() };
         let put = AgentCall::PutDisk { disk: "d".to_owned(), wish: wish.clone() };
         assert_eq!(asked, [put, AgentCall::RemoveDisk { disk: "old".to_owned() }]);
         // What was seen first is asked for from then on.

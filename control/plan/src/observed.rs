@@ -18,13 +18,13 @@ use addax_api::access::Terms;
 use addax_api::engine::FailureCause;
 use addax_api::engine::Mode;
 use addax_api::integrity::Damage;
-use addax_api::node::{DiskSpec, DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
+use addax_api::node::{DiskSpec, DiskStatus, DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::setting::Settings;
 use addax_api::{
     Address, Engine, EngineImage, InstanceManager, InstanceState, Node, Orphan, RecurringJob, Replica, Setting,
-    Snapshot, SupportBundle, Volume, VolumeAttachment, name,
+    Snapshot, SupportBundle, Volume, VolumeAttachment, VolumeConfig, name,
 };
 use jiff::{SignedDuration, Timestamp};
 
@@ -183,6 +183,8 @@ pub struct CallFailure {
     pub retry_at: Timestamp,
     /// The agent says that what was asked can never be done, as it was asked.
     pub over: bool,
+    /// The agent rejected the call because a disk has too little space.
+    pub no_space: bool,
 }
 
 /// What is asked of an agent about a disk. Sizes are in bytes.
@@ -204,6 +206,10 @@ pub struct DiskWish {
     pub uuid: String,
     /// Identity that the device must have.
     pub device: String,
+    /// Bytes that are set aside for others.
+    pub reserved: i64,
+    /// Over-provisioning percentage by which the agent admits replicas and snapshots.
+    pub over_provisioning: Option<u32>,
 }
 
 /// A disk as its agent sees it. Sizes are in bytes.
@@ -237,6 +243,8 @@ pub struct AgentDisk {
     pub file_system: Option<FileSystemSpace>,
     /// Why the lvstore does not use all of its device; empty when it does.
     pub growth_error: String,
+    /// Space that the snapshots of its replicas occupy.
+    pub snapshot_bytes: i64,
     /// What lvols that are no replicas may take.
     pub unmanaged_bytes: i64,
     /// How many such lvols there are.
@@ -434,6 +442,16 @@ impl Observed {
     /// The settings in force.
     pub fn settings_in_force(&self) -> Settings {
         Settings::from_values(self.settings.entries().map(|(name, setting)| (name, setting.spec.value.as_str())))
+    }
+
+    /// The status of the disk that holds the replica.
+    pub fn disk_of(&self, replica: &Replica) -> Option<&DiskStatus> {
+        self.nodes.get(&replica.spec.node_id)?.status.as_ref()?.disk_status.get(&replica.spec.disk_id)
+    }
+
+    /// The membership record of the volume.
+    pub fn config_of(&self, volume: &str) -> Option<&VolumeConfig> {
+        self.volumes.get(volume)?.status.as_ref()?.config.as_ref()
     }
 
     /// The volume's engine.

@@ -1,19 +1,20 @@
 //! Orphan: data of a replica without a Replica object is shown, and adopted or removed on request.
 //!
-//! *Invariants* (consistency rule 22). What a record names, an operator has set aside, or a clone rests on is never removed.
+//! *Invariants* (consistency rule 22). Data is never removed while a record names it, an operator has set it aside, it backs a
+//! clone, or it holds the last copy of a snapshot (rule 26).
 //! Without an operator's word data goes only by the record of a complete volume, which is read once more just before, and
 //! against which the agent holds what the replica itself knows. An earlier volume of the same name never counts as that volume.
 
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::{CONDITION_KEPT, ReplicaLabel};
-use addax_api::{InstanceState, NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
+use addax_api::{NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
 use crate::action::{Action, AgentCall, CallTarget, DeleteBy, Object};
 use crate::adoption::FoundVolume;
 use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::replica::{is_discarded, judged_by, record_names};
-use crate::{source, volume, write};
+use crate::{health, loss, source, volume, write};
 
 /// Whether a Replica object accounts for the data. During an adoption the orphan stays, because it carries the replica's label.
 fn is_claimed(observed: &Observed, name: &str) -> bool {
@@ -71,28 +72,28 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
             return vec![Action::Create(Box::new(Object::Volume(Box::new(found.volume()))))];
         }
     }
-    let (reason, message) =
-        match agent.zip(seen).map(|(agent, seen)| (agent, seen, judge(observed, &new, &seen.volume, now))) {
-            None => ("NodeDown", format!("node {node} does not answer")),
-            Some((_, _, Fate::Stays(reason, message))) => (reason, message),
-            Some((_, _, Fate::GoesAt(due))) => {
-                more.push(Action::RequeueAt(due));
-                ("Grace", format!("it is removed at {due:.0}"))
+    let (reason, message) = match agent.zip(seen).map(|(agent, seen)| (agent, seen, judge(observed, &new, seen, now))) {
+        None => ("NodeDown", format!("node {node} does not respond; {}", health::revive_node(node))),
+        Some((_, _, Fate::Stays(reason, message))) => (reason, message),
+        Some((_, _, Fate::GoesAt(due))) => {
+            more.push(Action::RequeueAt(due));
+            ("Grace", format!("it is removed at {due:.0}"))
+        }
+        Some((agent, seen, Fate::Goes(record))) => {
+            let call = AgentCall::DeleteReplica { name: name.to_owned(), disk: seen.disk.clone(), record };
+            let asked = agent.ask(node, call, now);
+            if matches!(asked, Action::Agent { .. }) {
+                let volume = observed.volumes.get(&seen.volume).map(Tabled::reference);
+                let confirmed = volume.into_iter().chain([old.reference()]).map(|object| Action::Confirm { object });
+                let copies = snapshot_copies(observed, name, seen, now);
+                return copies.confirmations().chain(confirmed).chain([asked]).collect();
             }
-            Some((agent, seen, Fate::Goes(record))) => {
-                let call = AgentCall::DeleteReplica { name: name.to_owned(), disk: seen.disk.clone(), record };
-                let asked = agent.ask(node, call, now);
-                if matches!(asked, Action::Agent { .. }) {
-                    let volume = observed.volumes.get(&seen.volume).map(Tabled::reference);
-                    let confirmed =
-                        volume.into_iter().chain([old.reference()]).map(|object| Action::Confirm { object });
-                    return confirmed.chain([asked]).collect();
-                }
-                more.push(asked);
-                let failure = agent.failures.get(&CallTarget::Replica(name.to_owned()));
-                ("AgentRefused", failure.map(|failure| failure.message.clone()).unwrap_or_default())
-            }
-        };
+            more.push(asked);
+            let failure = agent.failures.get(&CallTarget::Replica(name.to_owned()));
+            let error = failure.map_or("", |failure| &failure.message);
+            ("AgentRefused", format!("{error}; {}", health::fix_on_node(node)))
+        }
+    };
     // A wish that stood would be carried out when nobody thinks of it any more.
     new.spec.delete_data &= reason == "AgentRefused";
     let status = new.status.get_or_insert_default();
@@ -115,7 +116,13 @@ enum Fate {
     Goes(Option<Box<DeleteBy>>),
 }
 
-fn judge(observed: &Observed, orphan: &Orphan, of: &str, now: Timestamp) -> Fate {
+fn snapshot_copies<'a>(observed: &'a Observed, name: &str, seen: &AgentReplica, now: Timestamp) -> loss::Copies<'a> {
+    let has = |uuid: &str| seen.snapshots.as_ref().is_some_and(|listed| listed.contains_key(uuid));
+    loss::snapshot_copies(observed, (&seen.volume, name), has, now)
+}
+
+fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timestamp) -> Fate {
+    let of = seen.volume.as_str();
     let (name, volume) = (orphan.name_any(), observed.volumes.get(of));
     if volume.is_some_and(|volume| record_names(volume, &name) || is_discarded(volume, &name)) {
         return Fate::Stays("InUse", format!("the status of volume {of} names it"));
@@ -127,6 +134,9 @@ fn judge(observed: &Observed, orphan: &Orphan, of: &str, now: Timestamp) -> Fate
     }
     if let Some(message) = source::keeps(observed, &name) {
         return Fate::Stays("Cloned", message);
+    }
+    if let Some(message) = snapshot_copies(observed, &name, seen, now).obstacle(observed, &name, now) {
+        return Fate::Stays("LastSnapshotCopy", message);
     }
     if orphan.spec.delete_data {
         return Fate::Goes(None);
@@ -151,9 +161,7 @@ fn judge(observed: &Observed, orphan: &Orphan, of: &str, now: Timestamp) -> Fate
         return Fate::Stays("NotAsked", by_hand);
     }
     // The record of a detached volume names lost copies too.
-    let lives = |copy: &&Replica| {
-        volume::state_of(copy) == InstanceState::Running && observed.is_alive(&copy.spec.node_id, now)
-    };
+    let lives = |copy: &&Replica| health::fault(observed, copy, now).is_none();
     if by.record.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(lives).count()
         < volume.spec.number_of_replicas as usize
     {

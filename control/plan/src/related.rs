@@ -70,6 +70,9 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
         }
         Kind::VolumeAttachment => {
             keys.insert(Key::new(Kind::Volume, name));
+            // A snapshot that waits for the engine reports why the volume is not attached.
+            let waiting = observed.snapshots.of_volume(name).filter(|snapshot| crate::snapshot::needs_engine(snapshot));
+            keys.extend(waiting.map(|snapshot| Key::new(Kind::Snapshot, &snapshot.reference().name)));
         }
         Kind::Engine => {
             if let Some(engine) = observed.engines.get(name) {
@@ -101,6 +104,9 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             let leaving = observed.replicas.on_node(name).filter(|replica| replica.is_deleting());
             keys.extend(leaving.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
             keys.extend(waiting_for_disks(observed));
+            // Whether another replica holds a snapshot safely depends on that replica's disk.
+            let blocked = observed.replicas.on_node(&observed.this_node.name).filter(|replica| replica.is_deleting());
+            keys.extend(blocked.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
         }
         Kind::InstanceManager => keys.extend(
             all_of(observed, Kind::EngineImage).into_iter().chain([Key::new(Kind::Setting, DEFAULT_ENGINE_IMAGE)]),
@@ -118,7 +124,7 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 let volume = snapshot.spec.volume.as_str();
                 let replicas = observed.replicas.of_volume(volume);
                 keys.extend(replicas.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
-                keys.extend(snapshots_of(observed, volume));
+                keys.extend(snapshots_of(observed, volume).chain(orphans_of(observed, volume)));
                 keys.insert(Key::new(Kind::Volume, volume));
             }
             keys.extend(waiting_for_snapshot(observed, name));

@@ -1,42 +1,39 @@
-//! Bringing a volume back to its wanted number of copies, and taking away what is too much.
+//! Restores the requested number of replicas of a volume whose engine is running, and removes surplus replicas.
 //!
-//! *Rules.* While the volume is attached and degraded: first a failed replica that runs again is used again, because
-//! most of its data is good; only when none has come back within the wait is a new one made. All that a volume lacks are
-//! rebuilt together, so that one read feeds them, but a limited number at a time per receiving node. A failed replica is removed only when the volume is
-//! complete without it, and of copies in sync only those beyond the wanted number. A copy on a disk that is to be emptied
-//! (see [`evict`]) is treated as if the volume lacked it already, but is removed last. A complete volume may have one copy more
-//! on its way to a better place (see [`balance`]).
+//! *Rules.* A failed replica that runs again is reused first, because most of its data is valid; a new replica is created only if
+//! none has returned within the replenishment interval. All missing replicas are rebuilt together, so that one read feeds them,
+//! but each node receives a limited number of rebuilds. A replica that has to leave its disk (see [`evict`]) counts as missing. A
+//! complete volume may have one more replica on its way to a better place (see [`balance`]).
 //!
-//! *Invariant.* A replica that is the last one with a snapshot stays until another one has got that.
+//! *Invariants.*
+//! - A replica that was once in sync is removed only if the requested number of healthy in-sync replicas remain, and if it does not
+//!   hold the last copy of a snapshot (rule 26). Of surplus replicas, unhealthy ones are removed first.
+//! - A replica that ran out of space keeps its data, and is rebuilt in place only when its disk has enough free space (rule 27).
+//! - Quarantined replicas (`status.discarded`) are not used, awaited or removed.
 //!
-//! *Copies that were set aside* by an operator (`status.discarded`) are none of this: not used, not waited for, not removed.
-//!
-//! *When things fail.* A rebuild that fails is tried again after a growing wait, a few times; then the replica counts as
-//! lost and is replaced.
+//! *When things fail.* A failed rebuild is retried a few times with a growing backoff; then the replica is replaced. A new replica
+//! whose rebuild ran out of space is deleted immediately. See [`rebuild_failures`] for when its disk is used again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::node::CONDITION_READY;
 use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_REDUNDANT, VolumeConfig};
-use addax_api::{
-    ConditionStatus, DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress, ReplicaSpec, ResourceExt,
-    condition, name,
-};
+use addax_api::{DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress, ReplicaSpec, ResourceExt, name};
 use jiff::Timestamp;
 
 use crate::action::{Action, CallTarget, Object};
 use crate::evict::{self, is_evicting};
-use crate::hash;
+use crate::health::Cause;
+use crate::injected::Bug;
 use crate::observed::Tabled;
 use crate::scheduler::{Flaws, Place, Request, Scheduler};
 use crate::source::Begin;
 use crate::volume::{Pass, address_of, serving, state_of};
-use crate::{balance, chain, rebuilds, source, write};
+use crate::{balance, hash, loss, rebuild_failures, rebuilds, source, write};
 
 /// How often a rebuild of one replica may fail before another replica is made.
-const RETRIES_MAX: u32 = 5;
+pub(crate) const RETRIES_MAX: u32 = 5;
 /// The wait after the first failed rebuild, in seconds; it doubles with each.
 const BACKOFF_FIRST_SECONDS: i64 = 10;
 /// The longest wait after a failed rebuild, in seconds.
@@ -44,75 +41,109 @@ const BACKOFF_MAX_SECONDS: i64 = 180;
 /// How often a replica that waits for its turn on its node looks by itself, in seconds.
 const TURN_SECONDS: i64 = 5;
 
-/// Makes new copies, and removes surplus ones, of an attached volume.
+/// Creates missing replicas and removes surplus ones.
 pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if !serving(pass) {
         return;
     }
     let wanted = pass.new.spec.number_of_replicas as usize;
+    let doomed: Vec<String> = removable(pass, config).into_iter().map(ResourceExt::name_any).collect();
+    doomed.iter().for_each(|name| pass.delete_replica(name));
     if evict::staying(pass, config).len() >= wanted {
         pass.scheduled(Ok(()));
-        clean_up(pass, config, wanted);
         return balance::step(pass, config);
     }
-    drop_unused(pass, config);
     let in_use: Vec<&Replica> = pass.replicas.values().filter(|replica| is_in_use(pass, config, replica)).collect();
     if in_use.len() >= wanted {
         return pass.scheduled(Ok(()));
     }
     let used = in_use.into_iter().map(Place::of).collect();
-    // Nothing is waited for when only a disk is to be emptied: no copy is missing.
-    let degraded = config.in_sync.len() < wanted;
-    if let Some(due) = wait_for_return(pass).filter(|_| degraded) {
+    if let Some((_, due)) = awaited(pass, config) {
         pass.actions.push(Action::RequeueAt(due));
-        return;
+    } else if let Some(place) = find_place(pass, config, used) {
+        make(pass, vec![Begin::empty(place)]);
     }
-    let outcome = create(pass, 1, used);
-    pass.scheduled(outcome);
 }
 
-/// Whether the replica is a copy, or on its way to be one.
-fn is_in_use(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+/// Whether the replica is in sync and stays, or is on its way to be.
+pub(crate) fn is_in_use(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
     let name = replica.name_any();
-    let was_used = config.names(&name) || replica.spec.last_healthy_at.is_some();
-    let can_come = was_used || pass.is_node_up(&replica.spec.node_id);
-    let stays = !is_evicting(pass.observed, replica) && !pass.is_discarded(&name);
-    stays && can_come && replica.spec.failed_at.is_none() && !replica.is_deleting()
-}
-
-/// A new replica whose node went before it was ever used is only in the way.
-fn drop_unused(pass: &mut Pass<'_>, config: &VolumeConfig) {
-    let unused: Vec<String> = pass
-        .replicas
-        .iter()
-        .filter(|(name, replica)| {
-            let never_used = !config.names(name) && replica.spec.last_healthy_at.is_none();
-            never_used && !pass.is_discarded(name) && !replica.is_deleting() && !pass.is_node_up(&replica.spec.node_id)
-        })
-        .map(|(name, _)| name.clone())
-        .collect();
-    unused.iter().for_each(|name| pass.delete_replica(name));
-}
-
-/// When to stop waiting for a failed replica to come back; `None` if there is none to wait for.
-fn wait_for_return(pass: &Pass<'_>) -> Option<Timestamp> {
-    let hope = pass.replicas.iter().any(|(name, replica)| {
-        replica.spec.failed_at.is_some()
-            && !pass.is_discarded(name)
-            && !replica.is_deleting()
-            && !is_exhausted(replica)
-            && given_up_at(pass, &replica.spec.node_id).is_none_or(|due| due > pass.now)
+    // A new replica that fails to start counts until `members` abandons it.
+    let can_join = pass.fault(replica).is_none_or(|fault| match fault.cause {
+        Cause::NodeDown => is_new(replica) && pass.is_node_up(&replica.spec.node_id),
+        Cause::Failed => is_new(replica),
+        Cause::Starting => true,
+        Cause::NodeRemoved | Cause::Disk(_) => false,
     });
-    let due = write::after(pass.since(CONDITION_REDUNDANT), pass.settings.replica_replenishment_wait_seconds);
-    (hope && due > pass.now).then_some(due)
+    let stays = !evict::is_leaving(pass.observed, replica) && !pass.is_discarded(&name);
+    stays && replica.spec.failed_at.is_none() && (config.names(&name) || can_join)
 }
 
-/// From when a node that is down is not waited for any more; `None` while it is ready.
-pub(crate) fn given_up_at(pass: &Pass<'_>, node: &str) -> Option<Timestamp> {
-    let Some(node) = pass.observed.nodes.get(node) else { return Some(pass.now) };
-    let ready = condition::get(&node.status.as_ref()?.conditions, CONDITION_READY)?;
-    let due = write::after(ready.last_transition_time.0, pass.settings.replica_replenishment_wait_seconds);
-    (ready.status != ConditionStatus::True).then_some(due)
+/// Whether the replica has never been in sync.
+pub(crate) fn is_new(replica: &Replica) -> bool {
+    replica.spec.last_healthy_at.is_none()
+}
+
+fn is_out_of_space(replica: &Replica) -> bool {
+    replica.spec.failed_at.is_some() && replica.spec.last_failure.as_ref().is_some_and(|cause| cause.out_of_space)
+}
+
+/// Bytes that must become free on the disk of a replica that ran out of space before it is rebuilt in place; 0 for any other.
+pub(crate) fn missing_space(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> i64 {
+    let Some(disk) = pass.observed.disk_of(replica).filter(|_| is_out_of_space(replica)) else { return 0 };
+    let own = replica.status.clone().unwrap_or_default();
+    let peers = pass.in_sync(config).filter_map(|peer| peer.status.as_ref()).map(|peer| peer.used_bytes()).max();
+    let behind = (peers.unwrap_or(0) - own.used_bytes()).min(config.size - own.allocated_bytes).max(0);
+    // Without a margin the next write would remove the replica again.
+    (behind + disk.storage_maximum / 100 - disk.storage_available).max(0)
+}
+
+/// Until when the volume waits for a failed or unavailable replica instead of replacing it; `None` if it does not.
+pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<Timestamp> {
+    let (name, fault) = (replica.name_any(), pass.fault(replica));
+    let is_missing = match config.is_in_sync(&name) {
+        true => !pass.is_readable(replica),
+        false => replica.spec.failed_at.is_some() || (fault.is_some() && !is_new(replica)),
+    };
+    let is_hopeless = replica.is_deleting()
+        || pass.is_discarded(&name)
+        || is_evicting(pass.observed, replica)
+        || is_exhausted(replica)
+        || is_useless(pass, config, replica)
+        || missing_space(pass, config, replica) > 0
+        || fault.is_some_and(|fault| fault.is_readable() || fault.cause == Cause::NodeRemoved);
+    let since = fault.and_then(|fault| fault.since(pass.observed)).unwrap_or(pass.now);
+    let due =
+        write::after(since.min(pass.since(CONDITION_REDUNDANT)), pass.settings.replica_replenishment_wait_seconds);
+    (is_missing && !is_hopeless && due > pass.now).then_some(due)
+}
+
+/// The replica for which the creation of a new one is delayed longest, and until when. Nothing is delayed while an in-sync replica
+/// is on a disk whose data may vanish, or while the volume only has to move a replica.
+pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(&'p Replica, Timestamp)> {
+    let readable = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).count();
+    if readable >= pass.new.spec.number_of_replicas as usize
+        || pass.in_sync(config).any(|replica| pass.is_at_risk(replica))
+    {
+        return None;
+    }
+    let all = pass.replicas.values().filter_map(|replica| Some((replica, awaited_until(pass, config, replica)?)));
+    all.max_by_key(|(_, due)| *due)
+}
+
+/// Finds a disk for one more replica, and sets the condition `Scheduled`. The disk must have space for the volume's snapshots too,
+/// unless there is no such disk and the volume lacks a healthy replica.
+pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec<Place>) -> Option<Place> {
+    let request = request(pass, beside);
+    let place = |request: &Request<'_>| Scheduler::new(pass.observed, &pass.settings, pass.now).place(request);
+    let is_degraded = pass.healthy(config) < pass.new.spec.number_of_replicas as usize;
+    let found = match place(&request) {
+        Err(_) if is_degraded && request.snapshot_bytes > 0 => place(&Request { snapshot_bytes: 0, ..request.clone() }),
+        found => found,
+    };
+    pass.actions.extend(request.backoffs.iter().map(|(_, until)| *until).min().map(Action::RequeueAt));
+    pass.scheduled(found.as_ref().map(drop).map_err(ToString::to_string));
+    found.ok()
 }
 
 /// What one more copy needs, beside those in these places.
@@ -122,7 +153,18 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     let others = pass.replicas.values().filter(|copy| !copy.is_deleting()).map(|copy| copy.spec.size).min();
     let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
     let (local, only_local) = (balance::local_node(pass), spec.data_locality == DataLocality::StrictLocal);
-    Request { size, beside, local, only_local, ..Request::new(pass.name, spec, &pass.settings) }
+    let snapshots = pass.observed.snapshots.of_volume(pass.name).filter_map(|snapshot| snapshot.status.as_ref());
+    let snapshot_bytes = snapshots.map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
+    let backoffs = rebuild_failures::backoffs(pass);
+    Request {
+        size,
+        snapshot_bytes,
+        beside,
+        local,
+        only_local,
+        backoffs,
+        ..Request::new(pass.name, spec, &pass.settings)
+    }
 }
 
 /// Makes so many replicas, all or none.
@@ -219,22 +261,33 @@ pub(crate) fn choose_rebuild(
     pass.actions.extend(due.into_iter().min().map(Action::RequeueAt));
 }
 
-/// Whether a replica that is not in sync is worth a rebuild, now or after a wait.
-pub(crate) fn may_join(pass: &Pass<'_>, replica: &Replica) -> bool {
-    is_at_hand(pass, replica) && !is_exhausted(replica) && state_of(replica) != InstanceState::Error
+/// Whether a replica that is not in sync is worth a rebuild, now or after a backoff.
+pub(crate) fn may_join(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    let is_starting = is_new(replica) && replica.spec.failed_at.is_none();
+    is_at_hand(pass, replica)
+        && !is_exhausted(replica)
+        && !is_useless(pass, config, replica)
+        && missing_space(pass, config, replica) == 0
+        && (is_starting || state_of(replica) != InstanceState::Error)
 }
 
 /// Whether a replica is to stay, on a node that lives.
 pub(crate) fn is_at_hand(pass: &Pass<'_>, replica: &Replica) -> bool {
-    !replica.is_deleting()
+    !evict::is_leaving(pass.observed, replica)
         && !pass.is_discarded(&replica.name_any())
-        && !is_evicting(pass.observed, replica)
         && pass.is_node_up(&replica.spec.node_id)
 }
 
-/// Whether its rebuild has failed as often as it may.
+/// Whether its rebuild has failed as often as it may. A lack of space does not count, because space can be freed.
 pub(crate) fn is_exhausted(replica: &Replica) -> bool {
-    replica.spec.rebuild_retry_count >= RETRIES_MAX
+    replica.spec.rebuild_retry_count >= RETRIES_MAX && !is_out_of_space(replica)
+}
+
+/// Whether the replica was never in sync and will not be: it only occupies space.
+fn is_useless(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    let is_stuck = is_out_of_space(replica) || is_exhausted(replica) || !is_at_hand(pass, replica);
+    let is_partial = is_new(replica) || (Bug::DeleteFullReplica.is_enabled() && is_out_of_space(replica));
+    is_partial && is_stuck && !config.names(&replica.name_any())
 }
 
 enum Readiness {
@@ -256,7 +309,7 @@ fn readiness(
         let known = engine.status.as_ref().is_some_and(|status| status.replica_modes.contains_key(name));
         (listed || known).then_some(())
     });
-    let usable = may_join(pass, replica)
+    let usable = may_join(pass, config, replica)
         && !config.names(name)
         && !addresses.contains_key(name)
         && held.is_none()
@@ -274,7 +327,7 @@ fn readiness(
 }
 
 /// The time before which a replica that failed is not tried again.
-fn not_before(pass: &Pass<'_>, name: &str, replica: &Replica) -> Option<Timestamp> {
+pub(crate) fn not_before(pass: &Pass<'_>, name: &str, replica: &Replica) -> Option<Timestamp> {
     let engine_node = pass.engine.map(|engine| engine.spec.node_id.as_str())?;
     let target = CallTarget::Member(pass.name.to_owned(), name.to_owned());
     let refused = pass.observed.agent(engine_node).and_then(|agent| agent.failures.get(&target));
@@ -285,36 +338,45 @@ fn not_before(pass: &Pass<'_>, name: &str, replica: &Replica) -> Option<Timestam
         };
         write::after(failed_at.0, seconds)
     });
-    refused.map(|failure| failure.retry_at).into_iter().chain(backoff).max()
+    let mut disks = rebuild_failures::backoffs(pass).into_iter();
+    let disk = disks.find(|(place, _)| is_out_of_space(replica) && *place == Place::of(replica));
+    [refused.map(|failure| failure.retry_at), backoff, disk.map(|(_, until)| until)].into_iter().flatten().max()
 }
 
-/// Removes what a complete volume does not need: failed and unused replicas, then surplus copies one by one.
-fn clean_up(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: usize) {
+/// The replicas that the volume does not need and that can be deleted now.
+pub(crate) fn removable<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p Replica> {
+    let mut found = unneeded(pass, config);
+    found.retain(|replica| loss::of_replica(pass.observed, replica, pass.now).last.is_empty());
+    found
+}
+
+/// The replicas that the volume does not need, snapshots aside: useless ones, and, if the volume is complete, those outside the
+/// record and one surplus in-sync replica.
+pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p Replica> {
+    let wanted = pass.new.spec.number_of_replicas as usize;
+    let is_sound = |replica: &Replica| !evict::is_leaving(pass.observed, replica) && pass.fault(replica).is_none();
+    let is_complete = pass.in_sync(config).filter(|replica| is_sound(replica)).count() >= wanted;
     let incoming = balance::incoming(pass, config);
-    let unneeded: Vec<String> = pass
-        .replicas
-        .iter()
-        .filter(|(name, replica)| !config.names(name) && !replica.is_deleting() && !pass.is_discarded(name))
-        .filter(|(name, _)| incoming.as_ref() != Some(*name))
-        .filter(|(name, _)| !chain::is_last_holder(pass.observed, pass.name, config, name))
-        .map(|(name, _)| name.clone())
-        .collect();
-    unneeded.iter().for_each(|name| pass.delete_replica(name));
-    let leaving = config.in_sync.iter().any(|name| pass.replicas.get(name).is_none_or(Tabled::is_deleting));
-    if leaving || !config.rebuilding.is_empty() || config.in_sync.len() <= wanted {
-        return;
+    let is_unneeded = |(name, replica): &(&String, &Replica)| {
+        let is_needless = match incoming.as_ref() == Some(*name) {
+            true => is_new(replica) && is_out_of_space(replica),
+            false => is_complete || is_useless(pass, config, replica),
+        };
+        is_needless && !config.names(name) && !replica.is_deleting() && !pass.is_discarded(name)
+    };
+    let mut found: Vec<&Replica> = pass.replicas.iter().filter(is_unneeded).map(|(_, replica)| replica).collect();
+    let members: Vec<&Replica> = pass.in_sync(config).collect();
+    let is_changing = members.iter().any(|replica| replica.is_deleting()) || !config.rebuilding.is_empty();
+    if is_complete && !is_changing && members.len() > wanted {
+        // Unhealthy replicas first, then evicted ones, then the one without which the others are placed best. The replica on the
+        // engine's node stays longest.
+        let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
+        found.extend(members.iter().copied().min_by_key(|replica| {
+            let rest = Flaws::of(pass.observed, &balance::without(pass, &members, replica));
+            let (is_linked, is_local) =
+                (source::is_linked(pass.observed, replica), replica.spec.node_id == engine_node);
+            (pass.fault(replica).is_none(), is_sound(replica), rest, is_linked, is_local, Reverse(replica.name_any()))
+        }));
     }
-    // Those on disks to be emptied first, then the one without which the others stand best; the one beside the engine stays
-    // longest.
-    let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
-    let copies: Vec<&Replica> = config.in_sync.iter().filter_map(|name| pass.replicas.get(name)).collect();
-    let surplus = copies.iter().min_by_key(|copy| {
-        let rest = Flaws::of(pass.observed, &balance::without(pass, &copies, copy));
-        let is_linked = source::is_linked(pass.observed, copy);
-        (!is_evicting(pass.observed, copy), rest, is_linked, copy.spec.node_id == engine_node, Reverse(copy.name_any()))
-    });
-    let Some(name) = surplus.map(|copy| copy.name_any()) else { return };
-    if !chain::is_last_holder(pass.observed, pass.name, config, &name) {
-        pass.delete_replica(&name);
-    }
+    found
 }

@@ -8,25 +8,31 @@
 //! removed only after the volume's record names the replica no more, or when the volume itself is being deleted for
 //! good (consistency rule 22); without the Volume object it stays where it is, as an orphan; and while copies of other
 //! volumes need more of it than can go to them ([`source::keeps`]). Of snapshots is deleted what nobody can want any
-//! more ([`snapshot::unwanted`]), while the agent lists it. Those that it missed it gets from others ([`chain`]).
+//! more ([`snapshot::unwanted`]), while the agent lists it. Those that it missed it gets from others ([`chain`]). A replica that
+//! holds the last copy of a snapshot keeps running until another replica has copied it, unless the loss is confirmed ([`loss`]).
 //!
 //! *When things fail.* A failed call is asked again when its delay is over; the condition tells what the agent said.
 
 use std::collections::BTreeSet;
 
 use addax_api::condition;
-use addax_api::replica::{CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, ReplicaSource, SnapshotCopy};
+use addax_api::replica::{
+    CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, REASON_NO_SPACE, ReplicaSource, SnapshotCopy,
+    SnapshotProgress,
+};
 use addax_api::volume::VolumeState;
 use addax_api::{DesiredState, InstanceState, Replica, Volume};
 use jiff::Timestamp;
 
 use crate::action::{Action, AgentCall, CallTarget, DeleteBy};
 use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
-use crate::volume::is_purging;
-use crate::{chain, description, snapshot, source, write};
+use crate::volume::{is_purging, removal_obstacle};
+use crate::{chain, description, health, loss, snapshot, source, write};
 
 /// How long a replica that its agent calls broken is left before it is started again, in seconds.
 const RESTART_AFTER_SECONDS: i64 = 5;
+/// How long a deletion waits for the objects of snapshots that the replica has and that are not in the cache, in seconds.
+const CACHE_DELAY_SECONDS: i64 = 60;
 
 /// What is to be done for a replica now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -95,11 +101,13 @@ impl Pass<'_> {
         if let Some(told) = seen.and_then(|seen| seen.snapshots.as_ref()) {
             let copied = |uuid: &String| seen.is_some_and(|seen| seen.copied.contains(uuid));
             let copy = |(uuid, bytes): (&String, &i64)| {
-                (uuid.clone(), SnapshotCopy { allocated_bytes: *bytes, copied: copied(uuid) })
+                let failure = agent.failures.get(&CallTarget::ReplicaSnapshot(self.name.to_owned(), uuid.clone()));
+                let deletion_error = failure.map(|failure| failure.message.clone()).unwrap_or_default();
+                (uuid.clone(), SnapshotCopy { allocated_bytes: *bytes, copied: copied(uuid), deletion_error })
             };
             status.snapshots = Some(told.iter().map(copy).collect());
         }
-        status.copying = seen.and_then(|seen| seen.copying.clone());
+        status.copying = seen.and_then(|seen| seen.copying.clone()).or_else(|| self.failed_copy(agent));
         if let Some(seen) = seen.filter(|seen| seen.state == InstanceState::Running) {
             status.address = seen.address.clone();
             status.fresh = Some(seen.fresh);
@@ -120,20 +128,38 @@ impl Pass<'_> {
             (None, None) => "",
         };
         let running = status.current_state == InstanceState::Running;
-        let reason = if running { "Running" } else { "NotRunning" };
+        let reason = match failure {
+            _ if running => "Running",
+            Some(failure) if failure.no_space => REASON_NO_SPACE,
+            _ => "NotRunning",
+        };
         condition::set(&mut status.conditions, CONDITION_INSTANCE_READY, running, reason, message, self.now);
+        // Deleting a snapshot comes first: it may free the space for which a start or an expansion has failed.
+        let mut actions = self.delete_snapshots(agent);
         match failure {
-            Some(failure) if self.now < failure.retry_at => vec![Action::RequeueAt(failure.retry_at)],
-            _ => {
-                let mut actions = self.ask(seen);
-                actions.extend(self.delete_snapshots(agent));
-                if actions.iter().all(|action| !matches!(action, Action::Agent { .. })) {
-                    actions.extend(chain::next(self.observed, self.replica, agent, self.now));
-                }
-                actions.extend(description::update(self.observed, self.replica, agent, self.now));
-                actions
-            }
+            Some(failure) if self.now < failure.retry_at => actions.push(Action::RequeueAt(failure.retry_at)),
+            _ => actions.extend(self.ask(seen)),
         }
+        if actions.iter().all(|action| !matches!(action, Action::Agent { .. })) {
+            actions.extend(chain::next(self.observed, self.replica, agent, self.now));
+        }
+        actions.extend(description::update(self.observed, self.replica, agent, self.now));
+        actions
+    }
+
+    /// The error with which the agent rejected the copy of a snapshot that the replica still lacks.
+    fn failed_copy(&self, agent: &AgentView) -> Option<SnapshotProgress> {
+        let lacks = |uuid: &str| {
+            let mut all = self.observed.snapshots.of_volume(&self.replica.spec.volume_name);
+            let is_wanted = all.any(|snapshot| snapshot.status.as_ref().is_some_and(|status| status.uuid == uuid));
+            !chain::has_copied(self.replica, uuid) && (self.replica.spec.copy_of == uuid || is_wanted)
+        };
+        agent.failures.iter().find_map(|(target, failure)| match target {
+            CallTarget::SnapshotCopy(replica, uuid) if replica == self.name && lacks(uuid) => {
+                Some(SnapshotProgress { snapshot: uuid.clone(), percent: 0, message: failure.message.clone() })
+            }
+            _ => None,
+        })
     }
 
     /// Deletes what nobody will want any more of snapshots. One that cannot be deleted now does not keep others from it.
@@ -215,23 +241,28 @@ impl Pass<'_> {
         let conditions = &mut new.status.get_or_insert_default().conditions;
         match self.verdict() {
             Removal::Keep => Some(let_go(new)),
+            Removal::NotBefore(due) => Some(vec![Action::RequeueAt(due)]),
             Removal::Blocked(reason, message) => {
                 condition::set(conditions, CONDITION_DELETION_BLOCKED, true, reason, &message, self.now);
                 None
             }
-            Removal::Remove(volume) => {
+            Removal::Remove(volume, confirmations) => {
                 let failure =
                     self.agent().and_then(|agent| agent.failures.get(&CallTarget::Replica(self.name.to_owned())));
                 if let Some(failure) = failure.filter(|failure| self.now < failure.retry_at) {
-                    let message = failure.message.clone();
+                    let message = format!("{}; {}", failure.message, health::fix_on_node(&self.replica.spec.node_id));
                     condition::set(conditions, CONDITION_DELETION_BLOCKED, true, "AgentFailed", &message, self.now);
                     return Some(vec![Action::RequeueAt(failure.retry_at)]);
                 }
-                condition::remove(conditions, CONDITION_DELETION_BLOCKED);
+                // The error stays while the deletion is retried.
+                if failure.is_none() {
+                    condition::remove(conditions, CONDITION_DELETION_BLOCKED);
+                }
                 let record = judged_by(volume, self.name).map(Box::new);
                 let (name, disk) = (self.name.to_owned(), self.replica.spec.disk_id.clone());
                 let call = AgentCall::DeleteReplica { name, disk, record };
-                let mut actions = vec![Action::Confirm { object: volume.reference() }, self.call(call)];
+                let mut actions = confirmations;
+                actions.extend([Action::Confirm { object: volume.reference() }, self.call(call)]);
                 actions.extend(let_go(new));
                 Some(actions)
             }
@@ -244,8 +275,8 @@ impl Pass<'_> {
             return Removal::Keep;
         };
         if record_names(volume, self.name) && !is_being_deleted_for_good(volume) {
-            let message = format!("the record of volume {} names this replica", self.replica.spec.volume_name);
-            return Removal::Blocked("InUse", message);
+            let why = removal_obstacle(volume).map(|why| format!(": {why}")).unwrap_or_default();
+            return Removal::Blocked("InUse", format!("volume {} still uses it{why}", self.replica.spec.volume_name));
         }
         if is_discarded(volume, self.name) && !is_purged(volume, self.name) && !is_being_deleted_for_good(volume) {
             let name = &self.replica.spec.volume_name;
@@ -253,11 +284,20 @@ impl Pass<'_> {
                 format!("it was set aside: `addax volume purge-discarded {name} --replica {}` removes it", self.name);
             return Removal::Blocked("Discarded", message);
         }
+        let is_confirmed = self.replica.spec.confirm_loss || is_being_deleted_for_good(volume);
+        let copies = if is_confirmed {
+            loss::Copies::default()
+        } else {
+            loss::of_replica(self.observed, self.replica, self.now)
+        };
+        if let Some(message) = copies.obstacle(self.observed, self.name, self.now) {
+            return Removal::Blocked("LastSnapshotCopy", message);
+        }
         if self.observed.nodes.get(node).is_none() {
             return Removal::Keep;
         }
         if self.agent().is_none() {
-            let message = format!("its data can be removed only when node {node} answers again");
+            let message = format!("its data is on node {node}, which does not respond; {}", health::revive_node(node));
             return Removal::Blocked("NodeDown", message);
         }
         if let Some(message) = source::keeps(self.observed, self.name) {
@@ -271,7 +311,20 @@ impl Pass<'_> {
             let message = format!("volume {name} has lost its record: `addax volume recover {name}` finds what it was");
             return Removal::Blocked("NoRecord", message);
         }
-        Removal::Remove(volume)
+        match seen.and_then(|seen| self.unknown_snapshots_until(seen)).filter(|_| !is_confirmed) {
+            Some(due) => Removal::NotBefore(due),
+            None => Removal::Remove(volume, copies.confirmations().collect()),
+        }
+    }
+
+    /// Until when to wait for the cache, if the replica has a snapshot that no cached object accounts for: it may be the last copy
+    /// of a snapshot that was just taken.
+    fn unknown_snapshots_until(&self, seen: &AgentReplica) -> Option<Timestamp> {
+        let objects = self.observed.snapshots.of_volume(&self.replica.spec.volume_name);
+        let known: BTreeSet<String> =
+            objects.filter_map(|object| object.status.as_ref()).flat_map(snapshot::all_names).collect();
+        let due = write::after(self.replica.metadata.deletion_timestamp.as_ref()?.0, CACHE_DELAY_SECONDS);
+        (self.now < due && seen.snapshots.iter().flatten().any(|(uuid, _)| !known.contains(uuid))).then_some(due)
     }
 }
 
@@ -281,8 +334,10 @@ enum Removal<'a> {
     Keep,
     /// Not yet.
     Blocked(&'static str, String),
-    /// It goes, if the volume is still as it was seen.
-    Remove(&'a Volume),
+    /// Not before this time, unless the cache changes.
+    NotBefore(Timestamp),
+    /// It goes, if the volume is still as it was seen and these confirmations succeed.
+    Remove(&'a Volume, Vec<Action>),
 }
 
 pub(crate) fn record_names(volume: &Volume, replica: &str) -> bool {

@@ -21,11 +21,13 @@ use std::collections::BTreeSet;
 use addax_api::replica::{ReplicaSource, SOURCES_MAX};
 use addax_api::setting::Settings;
 use addax_api::snapshot::CONDITION_READY;
-use addax_api::{Replica, ResourceExt, SnapshotStatus, VolumeSpec, condition};
+use addax_api::{NAMESPACE, Replica, ResourceExt, SnapshotStatus, VolumeSpec, condition};
 use jiff::Timestamp;
 
 use crate::observed::{Observed, Tabled};
-use crate::scheduler::{Place, Request, Scheduler};
+use crate::scheduler::{MAKE_SPACE, Place, Request, Scheduler};
+
+const CHOOSE_ANOTHER: &str = "delete the volume and create it from a snapshot that `addax snapshot list` shows";
 
 /// Why a volume cannot begin as its source now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,10 +64,16 @@ impl Begin {
 fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a SnapshotStatus, Unready> {
     let name = spec.source.as_ref().map_or("", |source| source.snapshot.as_str());
     let Some(found) = observed.snapshots.get(name) else {
-        return unready("NoSnapshot", format!("source.snapshot is {name:?}: there is no such snapshot"));
+        return unready(
+            "NoSnapshot",
+            format!("source.snapshot is {name:?}: there is no such snapshot; {CHOOSE_ANOTHER}"),
+        );
     };
     if found.is_deleting() {
-        return unready("SnapshotDeleting", format!("source.snapshot is {name:?}: it is being deleted"));
+        return unready(
+            "SnapshotDeleting",
+            format!("source.snapshot is {name:?}: it is being deleted; {CHOOSE_ANOTHER}"),
+        );
     }
     let Some(status) = found.status.as_ref().filter(|status| status.is_taken() && status.ready) else {
         let conditions = found.status.as_ref().map_or(&[][..], |status| &status.conditions);
@@ -78,7 +86,9 @@ fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a Snapsho
         let (size, least) = (spec.size, status.size);
         return unready(
             "TooSmall",
-            format!("size is {size}: at least the {least} bytes of snapshot {name} are required"),
+            format!(
+                "size is {size}: at least the {least} bytes of snapshot {name} are required; `kubectl -n {NAMESPACE} edit axv` changes spec.size"
+            ),
         );
     }
     Ok(status)
@@ -113,7 +123,7 @@ pub fn places(
         let whole = |place| Begin { copy_of: status.uuid.clone(), ..Begin::empty(place) };
         return match scheduler.place_all(request, wanted) {
             Ok(places) => Ok(places.into_iter().map(whole).collect()),
-            Err(no_place) => unready("NoPlace", no_place.to_string()),
+            Err(no_place) => unready("NoPlace", format!("{no_place}; {MAKE_SPACE}")),
         };
     }
     let taken = |holder: &str| {
@@ -144,7 +154,7 @@ pub fn places(
         let why = refusal.map(|why| format!(": {why}")).unwrap_or_default();
         let message = format!(
             "a volume begins on the disks that have its snapshot, those of the copies {}; {} of them can be used, and at least \
-             {least} are required (minInSync){why}",
+             {least} are required (minInSync){why}; {MAKE_SPACE}, or create a full clone",
             has.join(", "),
             begin.len()
         );
@@ -202,10 +212,16 @@ pub(crate) fn keeps(observed: &Observed, replica: &str) -> Option<String> {
     match &copies[..] {
         [] => None,
         [one] if is_made(one) => None,
-        [_] => Some(format!("the copy {} is being made from a snapshot of it", names.join(""))),
-        _ => Some(format!(
-            "the copies {} rest on snapshots of it: it goes when all but one of these have gone",
-            names.join(" and ")
+        [one] => Some(format!(
+            "replica {} is being created from one of its snapshots; `addax volume show {}` shows the progress",
+            names.join(""),
+            one.spec.volume_name
+        )),
+        [first, ..] => Some(format!(
+            "its snapshots back the replicas {}, and can be merged into only one of them; remove the other clones, as with \
+             `addax volume rm {}`",
+            names.join(" and "),
+            first.spec.volume_name
         )),
     }
 }

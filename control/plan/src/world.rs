@@ -6,11 +6,13 @@
 //! a record goes through [`World::swap`], which refuses what an arbiter refuses.
 //!
 //! What is checked at every step: no data is removed that a record names; no plan writes a record that is there
-//! already; every member of a record has its data. What is checked at the end: with all nodes up, plans come to rest.
+//! already; every member of a record has its data. What is checked at the end: with all nodes up, plans come to rest. `mishaps`
+//! adds failed disks and the invariants of rule 26, `space` adds writes, full disks and the invariants of rule 27.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use addax_api::engine::FailureCause;
 use addax_api::node::DiskSpec;
 use addax_api::placement::DataLocality;
 use addax_api::replica::ReplicaSource;
@@ -30,9 +32,12 @@ use crate::related;
 mod clones;
 mod expansion;
 mod kubernetes;
+mod maintenance;
+mod mishaps;
 mod placement;
 mod recovery;
 mod snapshots;
+mod space;
 mod stale;
 mod upkeep;
 
@@ -59,6 +64,10 @@ struct World {
     snapshots: snapshots::Stored,
     /// What disks know of replicas that began as snapshots of others.
     clones: clones::Grown,
+    /// Failed disks and agents.
+    mishaps: mishaps::Mishaps,
+    /// What occupies the disks.
+    space: space::Space,
 }
 
 impl World {
@@ -78,6 +87,8 @@ impl World {
             requests: 0,
             snapshots: snapshots::Stored::default(),
             clones: clones::Grown::default(),
+            mishaps: mishaps::Mishaps::default(),
+            space: space::Space::default(),
         };
         world.tick();
         world
@@ -107,6 +118,7 @@ impl World {
             self.truth.leases.insert(node.clone(), lease);
         }
         let mut busy = self.move_mirrors();
+        self.report_space();
         for node in self.up.clone() {
             busy |= self.manage(&node);
         }
@@ -120,7 +132,7 @@ impl World {
         let mut seen = self.seen_by(node);
         for key in related::everything(&seen) {
             let actions = crate::plan(&seen, &key, self.now());
-            actions.iter().for_each(|action| self.carry_out(action));
+            _ = actions.iter().all(|action| self.carry_out(action));
             if !actions.is_empty() {
                 seen = self.seen_by(node);
             }
@@ -129,12 +141,14 @@ impl World {
         busy
     }
 
-    fn carry_out(&mut self, action: &Action) {
+    /// Returns whether the action succeeded; a reconcile ends at its first failure.
+    fn carry_out(&mut self, action: &Action) -> bool {
         if let Action::Agent { node, call } = action {
             return self.call(node, call);
         }
         if let Action::Kubernetes(write) = action {
-            return self.write_kubernetes(write);
+            self.write_kubernetes(write);
+            return true;
         }
         if let Action::PatchStatus { object, patch } = action {
             let recorded = object.kind == Kind::Volume && self.config(&object.name).is_some();
@@ -142,6 +156,7 @@ impl World {
         }
         let now = self.now();
         apply(&mut self.truth, action, now);
+        true
     }
 
     fn config(&self, volume: &str) -> Option<VolumeConfig> {
@@ -172,7 +187,7 @@ impl World {
 
     /// Whether an engine could connect to the replica.
     fn is_reachable(&self, replica: &str) -> bool {
-        self.up.iter().any(|node| self.truth.agents[node].replicas.contains_key(replica))
+        self.up.iter().any(|node| self.truth.agents[node].replicas.contains_key(replica) && !self.has_lost_disk(node))
     }
 
     fn promote(&mut self, replica: &str) {
@@ -184,16 +199,20 @@ impl World {
         }
     }
 
-    fn call(&mut self, node: &str, call: &AgentCall) {
+    fn call(&mut self, node: &str, call: &AgentCall) -> bool {
         assert!(self.up.contains(node), "a call to {node}, which is down: {call:?}");
-        let outcome = self.call_agent(node, call);
+        let outcome = self.obstruct(node, call).and_then(|()| self.call_agent(node, call));
         let retry_at = at(self.second + 5);
         let over = outcome == Err(snapshots::NO_SNAPSHOT);
+        let no_space = outcome == Err(space::NO_SPACE);
         let failures = &mut self.agent(node).failures;
         match outcome {
             Ok(()) => failures.remove(&call.target()),
-            Err(message) => failures.insert(call.target(), CallFailure { message: message.to_owned(), retry_at, over }),
+            Err(message) => {
+                failures.insert(call.target(), CallFailure { message: message.to_owned(), retry_at, over, no_space })
+            }
         };
+        outcome.is_ok()
     }
 
     fn call_agent(&mut self, node: &str, call: &AgentCall) -> Result<(), &'static str> {
@@ -214,10 +233,13 @@ impl World {
             AgentCall::DeleteReplica { name, .. } if !self.data[node].contains_key(name) => Ok(()),
             AgentCall::DeleteReplica { name, .. } => {
                 self.check_removal(name);
+                self.check_snapshots_survive(name);
+                self.check_full_replica_stays(name);
                 self.let_go(name);
                 self.agent(node).replicas.remove(name);
                 self.data.get_mut(node).unwrap().remove(name);
                 self.snapshots.forget(name);
+                self.space.forget(name);
                 Ok(())
             }
             AgentCall::StartEngine { volume, replicas, allowed_hosts, terms, own_process, .. } => {
@@ -288,6 +310,10 @@ impl World {
         (create, size): (bool, i64),
         source: Option<&ReplicaSource>,
     ) -> Result<(), &'static str> {
+        if create || self.data[node].contains_key(name) {
+            let has = self.sizes.get(name).filter(|_| self.data[node].contains_key(name));
+            self.admit(node, size - has.unwrap_or(&0))?;
+        }
         if let Some(source) = source.filter(|_| create && !self.data[node].contains_key(name)) {
             self.grow(node, name, source)?;
         }
@@ -306,7 +332,7 @@ impl World {
         *has = size.max(*has);
         view.replicas.get_mut(name).unwrap().size_bytes = *has;
         self.agent(node).replicas.extend(view.replicas);
-        if self.clones.gets(name) {
+        if self.clones.gets(name) || self.has_lost_disk(node) {
             self.agent(node).replicas.get_mut(name).unwrap().state = InstanceState::Starting;
         }
         self.tell_source(node, name);
@@ -451,8 +477,10 @@ impl World {
         let mut entry = self.truth.agents[node].engines[volume].replicas[replica].clone();
         let before = entry.clone();
         match entry.mode {
+            MemberMode::Lost if reachable => entry.mode = MemberMode::InSync,
             // The last one cannot leave: the volume waits for it.
-            MemberMode::InSync if !reachable && config.in_sync.len() > 1 => {
+            MemberMode::InSync if !reachable && config.in_sync.len() == 1 => entry.mode = MemberMode::Lost,
+            MemberMode::InSync if !reachable => {
                 self.swap(volume, |config| put_out(config, replica));
                 entry.mode = MemberMode::Out;
             }
@@ -461,6 +489,10 @@ impl World {
                 entry.mode = MemberMode::Out;
             }
             MemberMode::Rebuilding if entry.copied_bytes < entry.total_bytes => entry.copied_bytes += 1,
+            MemberMode::Rebuilding if !self.fill_head(volume, replica) => {
+                self.swap(volume, |config| put_out(config, replica));
+                (entry.mode, entry.cause) = (MemberMode::Out, Some(FailureCause::OutOfSpace));
+            }
             MemberMode::Rebuilding => {
                 self.swap(volume, |config| {
                     config.rebuilding.retain(|name| name != replica);
@@ -514,6 +546,7 @@ impl World {
 
     fn power_off(&mut self, node: &str) {
         self.up.remove(node);
+        self.close_disk(node);
         let agent = self.agent(node);
         agent.replicas.clear();
         agent.engines.clear();
@@ -716,7 +749,7 @@ fn a_disk_is_emptied_while_the_volume_is_attached_and_while_it_is_not() {
         let status = world.status("v");
         assert_eq!(status.config.unwrap().in_sync.len(), 3);
         assert_eq!(status.state, if attached { VolumeState::Attached } else { VolumeState::Detached });
-        assert!(!world.truth.attachments.get("v").unwrap().spec.tickets.contains_key(crate::offline::TICKET));
+        assert!(!world.truth.attachments.get("v").unwrap().spec.tickets.contains_key(crate::maintenance::TICKET));
     }
 }
 

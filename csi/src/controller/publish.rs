@@ -5,16 +5,14 @@
 
 use addax_api::access::Frontend;
 use addax_api::name::engine_name;
-use addax_api::node::CONDITION_READY;
 use addax_api::nqn::{LOCAL_HOST, csi_host_nqn};
-use addax_api::volume::{CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY, VolumeState};
-use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
-use addax_api::{Engine, LABEL_VOLUME, Node, Replica, ResourceExt, Volume, VolumeAttachment, condition};
+use addax_api::volume::{CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY};
+use addax_api::{Engine, Node, ResourceExt, Volume, VolumeAttachment};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::Controller;
-use super::tickets::{self, HOLD, Terms};
+use super::tickets::{self, Terms};
 use super::volumes::lacking;
 use crate::capability::Use;
 use crate::objects::Patience;
@@ -113,7 +111,7 @@ impl Controller {
             _ => {
                 let why = lacking(&self.objects.get(id).await?, &[CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY]);
                 let first = told.map(|told| told.message.as_str()).filter(|message| !message.is_empty());
-                Ok(Some(first.map_or(why.clone(), |first| format!("{first}; {why}"))))
+                Ok(Some(first.map_or(why, str::to_owned)))
             }
         }
     }
@@ -165,54 +163,5 @@ impl Controller {
                 other => return other.map(drop),
             }
         }
-    }
-
-    /// Waits until an engine serves the volume. One that nobody uses is attached for no host, until [`Self::release`].
-    pub(super) async fn hold(&self, id: &str) -> Result<Volume> {
-        let patience = Patience::new();
-        loop {
-            let (volume, attachment) = (self.volume(id).await?, self.attachment(id).await?);
-            let own = attachment.spec.tickets.get(HOLD).map(|ticket| ticket.node_id.as_str());
-            let place = tickets::user(&attachment).or(own);
-            let status = volume.status.clone().unwrap_or_default();
-            if status.state == VolumeState::Attached && place == Some(&status.current_node_id) {
-                return Ok(volume);
-            }
-            if place.is_none() {
-                if volume.spec.frontend == Frontend::Ublk {
-                    // Not every node has that.
-                    self.choose(&volume, Frontend::Nvmf).await?;
-                }
-                let (node_id, parameters) = (self.place(&volume).await?, TicketParameters::default());
-                let ticket = Ticket { type_: TicketType::CsiController, node_id, parameters };
-                let is_idle = |now: &VolumeAttachment| tickets::user(now).is_none();
-                let patch = |now: &VolumeAttachment| json!({"metadata": {"resourceVersion": now.resource_version()}, "spec": {"tickets": {HOLD: ticket}}});
-                self.change(id, |now| Ok(is_idle(now).then(|| patch(now)))).await?;
-            }
-            patience
-                .pause(format!("volume {id} is not attached: {}", lacking(&volume, &[CONDITION_REPLICAS_READY])))
-                .await?;
-        }
-    }
-
-    /// Where the volume is attached, else a node that is ready and has a copy in sync.
-    async fn place(&self, volume: &Volume) -> Result<String> {
-        if !volume.spec.node_id.is_empty() {
-            return Ok(volume.spec.node_id.clone());
-        }
-        let (id, config) = (volume.name_any(), volume.status.as_ref().and_then(|status| status.config.as_ref()));
-        for copy in self.objects.list::<Replica>(&format!("{LABEL_VOLUME}={id}")).await? {
-            let status = self.objects.find::<Node>(&copy.spec.node_id).await?.and_then(|node| node.status);
-            let is_ready = status.is_some_and(|status| condition::is_true(&status.conditions, CONDITION_READY));
-            if is_ready && config.is_some_and(|config| config.is_in_sync(&copy.name_any())) {
-                return Ok(copy.spec.node_id);
-            }
-        }
-        Err(Status::unavailable(format!("no node that is ready has a copy of volume {id} in sync")))
-    }
-
-    pub(super) async fn release(&self, id: &str) -> Result<()> {
-        let patch = json!({"spec": {"tickets": {HOLD: null}}});
-        self.change(id, |now| Ok(now.spec.tickets.contains_key(HOLD).then(|| patch.clone()))).await
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use addax_api::volume::MAX_SIZE_BYTES;
 use addax_api::{MIB, VolumeSpec};
-use addax_plan::observed::{Observed, Tabled};
+use addax_plan::observed::Observed;
 use addax_plan::scheduler::{Place, Request, Scheduler};
 use addax_plan::source;
 use jiff::Timestamp;
@@ -86,10 +86,8 @@ impl Room {
     /// Refuses a size for which a copy has no room where it is.
     pub fn require_growth(&self, volume: &str, size: i64) -> Result<()> {
         let settings = self.observed.settings_in_force();
-        let mut scheduler = Scheduler::new(&self.observed, &settings, self.now);
-        let copies = self.observed.replicas.of_volume(volume).filter(|copy| !copy.is_deleting());
-        let why = copies.filter_map(|copy| scheduler.grow(copy, size).err()).find(|why| why.is_lasting());
-        why.map_or(Ok(()), |why| Err(Status::resource_exhausted(why.to_string())))
+        let grown = Scheduler::new(&self.observed, &settings, self.now).grow_volume(volume, size);
+        grown.map_err(|why| Status::resource_exhausted(why.to_string()))
     }
 
     /// The largest size at which so many copies find places.

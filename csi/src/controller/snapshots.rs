@@ -1,15 +1,16 @@
 //! Snapshots, of one volume or of a group.
 //!
-//! *Flow.* The volumes are attached if they are not; those that nodes write are frozen; the snapshots are taken; the volumes are
-//! thawed; the snapshots are *confirmed*. So a group is of one moment: none of its volumes changed from the first to the last.
+//! *Flow.* The snapshots of volumes that need no freeze are taken first, because the managers may have to attach a detached one.
+//! The other volumes are frozen, their snapshots are taken, and they are thawed. Then the snapshots are *confirmed*.
+//! So a group is of one moment: none of its volumes changed from the first to the last.
 //!
 //! *Invariant.* Only confirmed snapshots are given out. One that is found unconfirmed may have been taken after the thaw, so it is
 //! deleted and taken again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED};
-use addax_api::{LABEL_VOLUME, ResourceExt, Snapshot, SnapshotSpec, Volume, VolumeAttachment, condition};
+use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED, REASON_NO_SPACE};
+use addax_api::{LABEL_VOLUME, ResourceExt, Snapshot, SnapshotSpec, Volume, condition};
 use futures::future::{join_all, try_join_all};
 use serde_json::json;
 use tonic::Status;
@@ -138,11 +139,8 @@ impl Controller {
             try_join_all(wishes.iter().map(|wish| self.volume(&wish.volume))).await?;
             try_join_all(found.iter().map(|left| self.remove(left.name_any()))).await?;
             let taken = self.attempt(wishes, purpose, freezes).await;
-            for wish in wishes {
-                if taken.is_err() {
-                    self.forget(&wish.name).await?;
-                }
-                self.release(&wish.volume).await?;
+            for wish in wishes.iter().filter(|_| taken.is_err()) {
+                self.forget(&wish.name).await?;
             }
             taken?;
         }
@@ -163,7 +161,7 @@ impl Controller {
     async fn users(&self, wishes: &[Wish], strict: bool) -> Result<Users> {
         let mut all = Vec::new();
         for Wish { volume, .. } in wishes {
-            let attachment: VolumeAttachment = self.objects.get(volume).await?;
+            let attachment = self.attachment(volume).await?;
             let nodes = tickets::nodes(&attachment);
             let is_raw = nodes.values().any(|terms| terms.block && !terms.read_only);
             if strict && (is_raw || tickets::foreign(&attachment).is_some()) {
@@ -177,17 +175,18 @@ impl Controller {
 
     async fn attempt(&self, wishes: &[Wish], purpose: Purpose<'_>, freezes: bool) -> Result<()> {
         let (strict, id) = (wishes.len() > 1, uuid::Uuid::new_v4().to_string());
-        try_join_all(wishes.iter().map(|wish| self.hold(&wish.volume))).await?;
         let users = self.users(wishes, strict).await?;
         let mut written = Vec::new();
         for (wish, nodes) in wishes.iter().zip(&users).filter(|_| freezes) {
             let writer = nodes.iter().find(|(_, terms)| !terms.block && !terms.read_only);
             written.extend(writer.map(|(node, _)| (wish.volume.clone(), node.clone())));
         }
+        let (frozen, others): (Vec<&Wish>, Vec<&Wish>) =
+            wishes.iter().partition(|wish| written.iter().any(|(volume, _)| *volume == wish.volume));
+        self.take_all(&others, purpose).await?;
         let taken = async {
             self.ask_all(&written, Step::Freeze, &id).await?;
-            let all = join_all(wishes.iter().map(|wish| self.take_one(wish, purpose))).await;
-            all.into_iter().collect::<Result<()>>()?;
+            self.take_all(&frozen, purpose).await?;
             self.ask_all(&written, Step::Thaw, &id).await
         };
         let taken = taken.await;
@@ -205,6 +204,10 @@ impl Controller {
         join_all(asked).await.into_iter().collect()
     }
 
+    async fn take_all(&self, wishes: &[&Wish], purpose: Purpose<'_>) -> Result<()> {
+        join_all(wishes.iter().map(|wish| self.take_one(wish, purpose))).await.into_iter().collect()
+    }
+
     async fn take_one(&self, Wish { name, volume }: &Wish, purpose: Purpose<'_>) -> Result<()> {
         let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: volume.clone(), ..SnapshotSpec::default() });
         snapshot.labels_mut().extend(purpose.labels());
@@ -216,7 +219,7 @@ impl Controller {
             let (reason, why) = said.map_or(("", "no manager has looked at it"), |said| (&said.reason, &said.message));
             match reason {
                 _ if status.ready => return Ok(()),
-                REASON_LIMIT_REACHED => return Err(Status::resource_exhausted(why)),
+                REASON_LIMIT_REACHED | REASON_NO_SPACE => return Err(Status::resource_exhausted(why)),
                 "NotSupported" => return Err(Status::failed_precondition(why)),
                 _ => patience.pause(format!("snapshot {name} is not taken yet: {why}")).await?,
             }

@@ -1,5 +1,5 @@
 //! Removes what calls have left that were cut short and never repeated: snapshots that were not confirmed or whose clone is made,
-//! volumes that were not made before their snapshot went, tickets without hosts, requests to freeze, retired volumes without snapshots.
+//! volumes that were not made before their snapshot went, requests to freeze, retired volumes without snapshots.
 //!
 //! *Invariant.* Another controller may be at work, so only what two rounds have seen is taken for left: they are further apart than
 //! any call takes.
@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use addax_api::{ResourceExt, Snapshot, Volume, VolumeAttachment};
+use addax_api::{ResourceExt, Snapshot, Volume};
 
-use super::{Controller, snapshots, tickets, volumes};
+use super::{Controller, snapshots, volumes};
 use crate::objects::is_deleting;
 use crate::{Result, freeze, names};
 
@@ -46,12 +46,6 @@ async fn round(controller: &Controller, before: &BTreeSet<String>) -> Result<BTr
         // Nobody was given it, so nobody will delete it.
         if objects.find::<Snapshot>(snapshot).await?.is_none() && is_left(volume.uid().unwrap_or_default()) {
             objects.delete_as_seen(&volume).await?;
-        }
-    }
-    for attachment in objects.list::<VolumeAttachment>("").await? {
-        let (volume, generation) = (&attachment.spec.volume, attachment.metadata.generation);
-        if attachment.spec.tickets.contains_key(tickets::HOLD) && is_left(format!("{volume} {generation:?}")) {
-            controller.release(volume).await?;
         }
     }
     for volume in objects.list::<Volume>(freeze::NODE).await? {
@@ -114,19 +108,16 @@ mod tests {
             put::<Volume>(objects, name, json!({"annotations": annotations}), spec).await;
         }
         put::<Snapshot>(objects, "by-hand", json!({}), json!({"volume": "busy"})).await;
-        let held = json!({"volume": "busy", "tickets": {tickets::HOLD: {"type": "csi-controller", "nodeID": "n"}}});
-        put::<VolumeAttachment>(objects, "busy", json!({}), held).await;
 
         let (controller, mut seen) = (Controller::new(objects.clone()), BTreeSet::new());
-        for (volumes, snapshots, frozen, tickets) in [
-            ("busy coming mine needed spent vain", "by-hand good half in-use orphan", "busy", 1),
-            ("busy coming mine needed", "by-hand good in-use", "", 0),
+        for (volumes, snapshots, frozen) in [
+            ("busy coming mine needed spent vain", "by-hand good half in-use orphan", "busy"),
+            ("busy coming mine needed", "by-hand good in-use", ""),
         ] {
             seen = round(&controller, &seen).await.unwrap();
             assert_eq!(listed::<Volume>(objects, "").await, volumes);
             assert_eq!(listed::<Snapshot>(objects, "").await, snapshots);
             assert_eq!(listed::<Volume>(objects, freeze::NODE).await, frozen);
-            assert_eq!(objects.get::<VolumeAttachment>("busy").await.unwrap().spec.tickets.len(), tickets);
         }
         server.shutdown().await;
     }

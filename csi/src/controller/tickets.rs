@@ -1,7 +1,7 @@
 //! The driver's tickets of a volume, and how they change: decisions alone.
 //!
 //! Each node that has the volume has a ticket that lets it in. The engine runs on the first of them; further ones reach it there,
-//! so all tickets name that node. One more ticket, without hosts, attaches a detached volume for a snapshot or to grow.
+//! so all tickets name that node.
 //!
 //! *Invariants.* A second node gets a ticket only if all have asked to share, on the same terms. Nobody gets one while somebody
 //! else has attached the volume for hosts. An engine moves only if every node that is left can follow it.
@@ -21,8 +21,6 @@ use crate::{Result, names};
 
 /// Begins the name of a node's ticket.
 const PREFIX: &str = "csi-node-";
-/// The name of the ticket without hosts.
-pub const HOLD: &str = "csi-controller";
 
 /// On what terms a node has a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,8 +91,7 @@ pub fn publish(attachment: &VolumeAttachment, node: &str, terms: Terms, can: Abi
     };
     let ticket = Ticket { type_: TicketType::CsiAttacher, node_id: place.to_owned(), parameters };
     nodes.insert(node.to_owned(), terms);
-    // Whoever held it may have died; if not, it notices.
-    Ok(Some(patch(attachment, &nodes, json!({ticket_name(node): ticket, HOLD: null}))))
+    Ok(Some(patch(attachment, &nodes, json!({ticket_name(node): ticket}))))
 }
 
 /// The patch that takes the volume from a node; `None` when that does not have it.

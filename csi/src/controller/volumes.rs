@@ -201,7 +201,6 @@ impl Controller {
         }
         let ours: Vec<Snapshot> = self.objects.list(&format!("{LABEL_VOLUME}={name},{}", names::PURPOSE)).await?;
         if ours.iter().all(is_deleting) {
-            self.release(name).await?;
             self.objects.delete::<Volume>(name).await?;
         }
         Ok(())
@@ -222,16 +221,14 @@ impl Controller {
         if size > has {
             Room::look(&self.objects).await?.require_growth(id, size)?;
             self.objects.patch::<Volume>(id, json!({"spec": {"size": size}})).await?;
-            let grown = self.grow(id, size).await;
-            self.release(id).await?;
-            grown?;
+            self.grow(id, size).await?;
         }
         // Also for a block device: the node waits until its kernel has seen the size, and may have an encryption to resize.
         Ok(pb::ControllerExpandVolumeResponse { capacity_bytes: size - overhead, node_expansion_required: true })
     }
 
     async fn grow(&self, id: &str, size: i64) -> Result<()> {
-        let (mut volume, patience) = (self.hold(id).await?, Patience::new());
+        let (mut volume, patience) = (self.volume(id).await?, Patience::new());
         while present_size(&volume) < Some(size) {
             patience
                 .pause(format!("volume {id} has not grown yet: {}", lacking(&volume, &[CONDITION_EXPANDED])))

@@ -36,6 +36,9 @@ pub enum AgentError {
     /// A rule forbids it now.
     #[error("{0}")]
     Forbidden(String),
+    /// A disk has too little unreserved space; nothing was changed.
+    #[error("{0}")]
+    NoSpace(String),
     /// It cannot be done now; the same call may succeed later.
     #[error("{0}")]
     Unavailable(String),

@@ -131,7 +131,7 @@ fn a_clone_holds_what_the_snapshot_held_whatever_becomes_of_its_source_and_of_it
     // The snapshot stays until nothing rests on it.
     assert!(cluster.cli(&["snapshot", "tree", VOLUME]).unwrap().contains("(volume copy)"));
     let blocked = cluster.cli(&["snapshot", "delete", "base", "--yes", "--timeout", "3"]).unwrap_err().to_string();
-    assert!(blocked.contains("copies of the volumes copy rest on it"), "{blocked}");
+    assert!(blocked.contains("`addax volume rm copy`"), "{blocked}");
     cluster.cli(&["volume", "detach", CLONE]).unwrap();
     let images = cluster.images(CLONE, &[]).unwrap();
     assert!(images.len() == 3 && images.windows(2).all(|pair| pair[0].1 == pair[1].1), "copies of the clone differ");

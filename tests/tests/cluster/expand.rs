@@ -66,11 +66,9 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
     let mut random = Random::seeded();
     let cluster = LocalCluster::up(3).unwrap();
     cluster.create(VOLUME, 32).unwrap();
-    // Of a detached volume the copies get the room, and it grows when it is attached next.
-    let found = cluster.json(&["volume", "expand", VOLUME, "48MiB"]).unwrap();
-    assert!(mib(&found[0]) == 32 && is_held(&found[0], "Detached"), "{found:#}");
+    // It has never been attached.
+    expand(&cluster, 48);
     let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
-    cluster.wait(VOLUME, "as large as it was wanted", |found| mib(found) == 48).unwrap();
     let log = cluster.dir().join("writes.log");
     let mut load = target.verify(&log, &LOAD).unwrap();
 

@@ -19,5 +19,7 @@ mod long_chain;
 mod operations;
 mod placement;
 mod recurring_jobs;
+mod removal;
 mod snapshots;
+mod space;
 mod upgrade;

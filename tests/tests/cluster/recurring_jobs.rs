@@ -87,7 +87,7 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
         assert!(Instant::now() < until, "{}", cluster.cli(&["recurring-job", "show", "often"]).unwrap());
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert_eq!(phase(&cluster, "often", "idle"), "skipped");
+    assert_eq!((phase(&cluster, "often", "idle"), runs_of(&cluster, "idle").len()), ("skipped".into(), 1));
     let stopped = run(&cluster, "often");
     for volume in ["one", "two"] {
         let runs = runs_of(&cluster, volume);

@@ -65,8 +65,7 @@ fn rule_19_snapshots_are_equal_on_all_copies_and_never_half_whoever_dies_meanwhi
     let mut random = Random::seeded();
     let cluster = LocalCluster::up(3).unwrap();
     cluster.create(VOLUME, 64).unwrap();
-    // Of a volume that is not attached there is none, and a wish waits.
-    assert!(cluster.cli(&["snapshot", "create", VOLUME]).unwrap_err().to_string().contains("is not attached"));
+    // The attachment overtakes the maintenance for this snapshot, or follows it.
     cluster.cli(&["snapshot", "create", VOLUME, "--name", "first", "--no-wait"]).unwrap();
     let target = cluster.attach(VOLUME, "node-1", 60).unwrap();
     cluster.wait_healthy(VOLUME, 3).unwrap();

@@ -204,6 +204,11 @@ impl Cluster {
     }
 
     #[track_caller]
+    pub fn ticket_says(&self, words: &str) {
+        wait(|| self.get(A)["status"]["tickets"]["t"]["message"].to_string(), |message| message.contains(words));
+    }
+
+    #[track_caller]
     pub fn detach(&self) -> Value {
         self.edit(A, json!({"tickets": null}));
         self.status(V, json!({"state": "detached"}))

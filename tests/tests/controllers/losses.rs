@@ -266,7 +266,7 @@ fn a_ticket_for_a_lost_node_waits_for_it(c: &mut Cluster) {
     c.make("v", "1", json!({}));
     c.lose("n2");
     c.ticket("v", "t", "api", "n2");
-    c.status(A, json!({"tickets": {"t": {"message": "node n2 gives no sign of life"}}}));
+    c.ticket_says("node n2 does not respond");
     c.bring("n2");
     c.status(A, json!({"tickets": {"t": {"satisfied": true}}}));
 }
@@ -279,7 +279,7 @@ fn a_stale_copy_is_never_opened_in_the_place_of_the_good_one(c: &mut Cluster) {
     c.lose("n2");
     c.bring("n3");
     c.ticket("v", "t", "api", "n1");
-    c.says(V, "ReplicasReady", "Waiting", "no copy");
+    c.says(V, "ReplicasReady", "Waiting", "no in-sync replica can be reached");
     c.stays(V, json!({"status": {"robustness": "faulted"}}));
     c.bring("n2");
     c.in_sync("23");

@@ -14,6 +14,7 @@ macro_rules! scenarios {
 }
 
 mod cluster;
+mod health;
 mod kubernetes;
 mod losses;
 mod managers;
@@ -50,9 +51,17 @@ fn run(is_real: bool, scenario: fn(&mut Cluster)) {
 fn main() -> ExitCode {
     tracing_subscriber::fmt().with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "off".to_owned())).init();
     let mut trials = Vec::new();
-    for (name, scenario) in
-        [volumes::ALL, placement::ALL, losses::ALL, snapshots::ALL, managers::ALL, upkeep::ALL, kubernetes::ALL]
-            .concat()
+    for (name, scenario) in [
+        volumes::ALL,
+        placement::ALL,
+        losses::ALL,
+        health::ALL,
+        snapshots::ALL,
+        managers::ALL,
+        upkeep::ALL,
+        kubernetes::ALL,
+    ]
+    .concat()
     {
         for (server, is_real) in [("embedded", false), ("real", true)] {
             let test = move || {

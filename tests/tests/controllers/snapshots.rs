@@ -22,13 +22,12 @@ fn a_snapshot_is_taken_when_the_record_names_it(c: &mut Cluster) {
     c.told(S, "Taken");
 }
 
-fn a_snapshot_waits_for_its_volume_and_for_an_engine(c: &mut Cluster) {
+fn a_snapshot_waits_for_its_volume_and_needs_no_attachment(c: &mut Cluster) {
     c.create(S, json!({"spec": {"volume": "v"}}));
     c.says(S, "Ready", "NoVolume", "");
     c.make("v", "1", json!({}));
-    c.says(S, "Ready", "NotAttached", "");
-    c.attach("v", "n2");
     c.says(S, "Ready", "Taken", "");
+    c.stays(V, json!({"status": {"state": "detached", "maintenance": null}}));
 }
 
 fn the_attempt_after_a_failed_one_has_another_name(c: &mut Cluster) {
@@ -130,7 +129,7 @@ fn a_clone_lies_beside_its_snapshot_and_keeps_it(c: &mut Cluster) {
     c.status("volumes/w", json!({"state": "detached"}));
     c.data("2233");
     c.delete(S);
-    c.says(S, "DeletionBlocked", "RemovingCopies", "rest on it");
+    c.says(S, "DeletionBlocked", "RemovingCopies", "`addax volume rm w`");
     c.delete("volumes/w");
     c.until(S, GONE);
 }
@@ -197,10 +196,14 @@ fn cleanup_deletes_what_jobs_have_left_that_are_gone(c: &mut Cluster) {
     c.status("snapshots/a", json!({"ready": true}));
 }
 
-fn a_job_skips_a_detached_volume(c: &mut Cluster) {
+fn a_job_skips_a_detached_volume_only_while_it_is_unchanged(c: &mut Cluster) {
     c.make("v", "1", json!({}));
     job(c, "snapshot", 1);
-    run(c, 1, "skipped");
+    run(c, 1, "done");
+    run(c, 2, "skipped");
+    c.attach("v", "n1");
+    c.detach();
+    run(c, 3, "done");
 }
 
 fn labels_choose_the_jobs_of_a_volume(c: &mut Cluster) {
@@ -240,7 +243,7 @@ fn a_job_trims_what_is_mounted_and_tells_of_failures(c: &mut Cluster) {
 
 scenarios![
     a_snapshot_is_taken_when_the_record_names_it,
-    a_snapshot_waits_for_its_volume_and_for_an_engine,
+    a_snapshot_waits_for_its_volume_and_needs_no_attachment,
     the_attempt_after_a_failed_one_has_another_name,
     the_chain_closes_over_a_deleted_snapshot,
     a_snapshot_goes_after_all_replicas_have_deleted_it,
@@ -260,7 +263,7 @@ scenarios![
     a_job_keeps_so_many_of_its_own_snapshots,
     a_job_deletes_by_age_but_never_the_newest,
     cleanup_deletes_what_jobs_have_left_that_are_gone,
-    a_job_skips_a_detached_volume,
+    a_job_skips_a_detached_volume_only_while_it_is_unchanged,
     labels_choose_the_jobs_of_a_volume,
     a_job_runs_on_so_many_volumes_at_once,
     a_job_trims_what_is_mounted_and_tells_of_failures,

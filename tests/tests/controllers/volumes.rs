@@ -25,7 +25,7 @@ fn a_ticket_that_comes_early_waits_for_the_record(c: &mut Cluster) {
     c.refuse("start_replica", Code::Unavailable);
     c.declare("v", json!({}));
     c.ticket("v", "t", "api", "n2");
-    c.status(A, json!({"tickets": {"t": {"message": "the volume is still being created"}}}));
+    c.ticket_says("start_replica is refused");
     c.refuse_nothing();
     c.status(A, json!({"tickets": {"t": {"satisfied": true}}}));
 }
@@ -124,7 +124,7 @@ fn two_tickets_for_one_node_share_the_engine(c: &mut Cluster) {
 fn a_ticket_for_an_unknown_node_says_so(c: &mut Cluster) {
     c.make("v", "1", json!({}));
     c.ticket("v", "t", "api", "n9");
-    c.status(A, json!({"tickets": {"t": {"message": "there is no node n9"}}}));
+    c.ticket_says("there is no node n9");
 }
 
 fn hosts_of_the_volume_and_of_its_tickets_are_let_in_and_shut_out(c: &mut Cluster) {
@@ -211,12 +211,10 @@ fn copies_grow_before_the_record_does(c: &mut Cluster) {
     c.count("replicas", json!({"status": {"size": 2 * GIB}}), 2);
 }
 
-fn a_detached_volume_grows_when_it_is_attached(c: &mut Cluster) {
+fn a_detached_volume_grows(c: &mut Cluster) {
     c.make("v", "1", json!({}));
     c.edit(V, json!({"size": 2 * GIB}));
-    c.says(V, "Expanded", "Detached", "");
-    c.attach("v", "n1");
-    c.status(V, json!({"config": {"size": 2 * GIB}}));
+    c.status(V, json!({"state": "detached", "config": {"size": 2 * GIB}}));
 }
 
 fn a_size_without_room_can_be_taken_back(c: &mut Cluster) {
@@ -347,7 +345,7 @@ scenarios![
     a_volume_of_an_old_name_is_another_one,
     a_deleted_attachment_is_made_again_without_its_tickets,
     copies_grow_before_the_record_does,
-    a_detached_volume_grows_when_it_is_attached,
+    a_detached_volume_grows,
     a_size_without_room_can_be_taken_back,
     a_refused_expansion_is_asked_for_again,
     copies_are_compared_on_request,

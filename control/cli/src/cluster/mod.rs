@@ -33,7 +33,6 @@ use serde_json::json;
 
 use self::layout::{Cluster, DataPlaneChoice, Layout};
 use self::process::{Daemon, Role};
-use crate::verbs::disk;
 
 /// How long the API server, and then all nodes, may take to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
@@ -329,7 +328,7 @@ async fn node_ready(client: Client, name: String) -> bool {
     // A disk that is refused has its reason, and waiting does not help.
     let decided = |disk: &String| {
         let conditions = status.disk_status.get(disk).map(|disk| disk.conditions.as_slice()).unwrap_or_default();
-        condition::get(conditions, CONDITION_READY).is_some_and(|ready| !disk::passes(ready))
+        condition::get(conditions, CONDITION_READY).is_some_and(|ready| !addax_api::node::is_transient(ready))
     };
     expiry > Some(Timestamp::now().as_second())
         && condition::is_true(&status.conditions, CONDITION_READY)

@@ -49,7 +49,7 @@ pub async fn run(
     let found = snapshot::require_volume(client, source).await?;
     let replicas = replicas.unwrap_or(found.spec.number_of_replicas);
     let taken = snapshot::made_up(source);
-    snapshot::create(client, source, &taken, format!("for volume {new}"), false).await?;
+    snapshot::create(client, source, &taken, format!("for volume {new}")).await?;
     snapshot::wait_taken(client, &taken, limit).await?;
     let made = async {
         let from = VolumeSource { snapshot: taken.clone(), full };

@@ -12,24 +12,11 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use super::{api, api_error, room, wait_until};
+use super::{api, api_error, because, room, wait_until};
 use crate::output::bytes;
 
-/// How a wait for a larger size can end well.
-enum Grown {
-    Done,
-    /// Its copies have the room: what is still missing is an engine.
-    Attach(String),
-}
-
-/// Wants the size and waits until the volume has it. `None`, or what is left to do.
-pub async fn run(
-    client: &Client,
-    volume: &str,
-    size: i64,
-    limit: Duration,
-    bar: &ProgressBar,
-) -> Result<Option<String>> {
+/// Requests the size and waits until the volume has it.
+pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar: &ProgressBar) -> Result<()> {
     let volumes = api::<Volume>(client);
     let found = volumes.get_opt(volume).await.map_err(api_error)?;
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
@@ -44,22 +31,17 @@ pub async fn run(
     let waited = wait_until(&volumes, volume, limit, &what, |found| {
         let status = found?.status.as_ref()?;
         if status.config.as_ref().is_some_and(|config| config.size >= size) {
-            return Some(Grown::Done);
+            return Some(());
         }
         let held = condition::get(&status.conditions, CONDITION_EXPANDED)?;
         if held.message != last {
             last.clone_from(&held.message);
             bar.set_message(format!("{volume}: {last}"));
         }
-        (held.reason == "Detached").then(|| Grown::Attach(last.clone()))
+        None
     });
     let waited = waited.await;
-    match waited {
-        Ok(Grown::Done) => Ok(None),
-        Ok(Grown::Attach(why)) => Ok(Some(why)),
-        Err(error) if last.is_empty() => Err(error),
-        Err(error) => Err(error.context(format!("{last}; the wish stays, and is carried out when it can be"))),
-    }
+    waited.map_err(|error| because(error, Some(&last)).context("the expansion is still pending"))
 }
 
 /// Refuses what is not larger than the volume is.

@@ -15,6 +15,7 @@ pub mod node;
 pub mod orphan;
 mod recovery;
 pub mod recurring_job;
+mod removal;
 mod room;
 pub mod setting;
 pub mod snapshot;
@@ -61,6 +62,14 @@ where
             bail!("{name}: not {what} within {} s", limit.as_secs());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Adds the reason for a wait, if one is known, to the error of its timeout.
+fn because(error: anyhow::Error, why: Option<&str>) -> anyhow::Error {
+    match why.filter(|why| !why.is_empty()) {
+        Some(why) => anyhow::anyhow!("{error:#}: {why}"),
+        None => error,
     }
 }
 

@@ -1,4 +1,4 @@
-//! `addax node ls|show|set|evict`.
+//! `addax node ls|show|set|evict|rm`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use clap::Subcommand;
 use kube::{Client, ResourceExt, api::ListParams};
 use serde_json::{Value, json};
 
-use super::{api, api_error, disk, given, patch_spec, progress, tags};
+use super::{api, api_error, disk, given, patch_spec, progress, removal, tags};
 use crate::output::{self, Format};
 
 const HEADER: [&str; 8] = ["name", "ready", "schedulable", "agent", "storage", "free", "scheduled", "zone"];
@@ -52,6 +52,23 @@ pub enum NodeVerb {
         #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: u64,
     },
+    /// Remove a node that is permanently lost. Lists the volumes and snapshots that would be lost, and asks.
+    ///
+    /// Its replicas are deleted and rebuilt on other nodes. To retire a node that is still running, use `addax node evict` first.
+    #[command(
+        alias = "remove",
+        after_help = "Example: addax node rm node-3\n\n\
+                      Exit code 0: the node was removed. 1: it was not, or one of its replicas is left; the message says why."
+    )]
+    Rm {
+        /// Name of the node.
+        name: String,
+        #[command(flatten)]
+        confirmation: removal::Confirmation,
+        /// Seconds to wait for the deletion of its replicas.
+        #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
+        timeout: u64,
+    },
 }
 
 pub async fn run(client: &Client, verb: NodeVerb, format: Format, quiet: bool) -> Result<()> {
@@ -73,6 +90,9 @@ pub async fn run(client: &Client, verb: NodeVerb, format: Format, quiet: bool) -
             patch_spec::<Node>(client, &name, given(&fields)?).await?;
             disk::wait_shown(client, &name, None).await;
             output::print(format, &HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
+        }
+        NodeVerb::Rm { name, confirmation, timeout } => {
+            removal::node(client, &name, confirmation, Duration::from_secs(timeout), format).await
         }
         NodeVerb::Evict { name, no_wait, timeout } => {
             let fields = json!({ "allowScheduling": false, "evictionRequested": true });

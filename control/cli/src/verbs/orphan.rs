@@ -9,7 +9,7 @@ use clap::Subcommand;
 use kube::{Client, ResourceExt, api::ListParams};
 use serde_json::json;
 
-use super::{api, api_error, explained, given, patch_spec, wait_until};
+use super::{api, api_error, because, explained, given, patch_spec, wait_until};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
@@ -30,9 +30,14 @@ pub async fn run(client: &Client, verb: OrphanVerb, format: Format) -> Result<()
     let kept = |orphan: &Orphan| explained(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_KEPT);
     if let OrphanVerb::Delete { name } = verb {
         patch_spec::<Orphan>(client, &name, given(&json!({"deleteData": true}))?).await?;
-        let answer =
-            |orphan: Option<&Orphan>| orphan.is_none_or(|orphan| !orphan.spec.delete_data).then(|| orphan.map(kept));
-        if let Some((_, why)) = wait_until(&orphans, &name, Duration::from_secs(60), "removed yet", answer).await? {
+        let mut last = None;
+        let answer = |orphan: Option<&Orphan>| {
+            last = orphan.map(|orphan| kept(orphan).1);
+            orphan.is_none_or(|orphan| !orphan.spec.delete_data).then_some(())
+        };
+        let waited = wait_until(&orphans, &name, Duration::from_secs(60), "removed yet", answer).await;
+        waited.map_err(|error| because(error, last.as_deref()))?;
+        if let Some(why) = last {
             bail!("{name} stays: {why}");
         }
     }

@@ -6,7 +6,7 @@
 
 use addax_api::setting::Settings;
 use addax_api::{Node, Replica, Setting, Snapshot, VolumeSpec};
-use addax_plan::observed::{Observed, Tabled};
+use addax_plan::observed::Observed;
 use addax_plan::scheduler::{Request, Scheduler};
 use addax_plan::source;
 use anyhow::{Result, anyhow, bail};
@@ -32,20 +32,12 @@ pub async fn require(client: &Client, volume: &str, spec: &VolumeSpec) -> Result
 pub async fn require_growth(client: &Client, volume: &str, size: i64) -> Result<()> {
     let (observed, now) = observe(client).await?;
     let settings = observed.settings_in_force();
-    let mut scheduler = Scheduler::new(&observed, &settings, now);
-    for copy in observed.replicas.of_volume(volume).filter(|copy| !copy.is_deleting()) {
-        // A disk that is only out of reach is waited for.
-        if let Err(why) = scheduler.grow(copy, size)
-            && why.is_lasting()
-        {
-            bail!("{volume}: it stays as it is: {why}");
-        }
-    }
-    Ok(())
+    let grown = Scheduler::new(&observed, &settings, now).grow_volume(volume, size);
+    grown.map_err(|why| anyhow!("{volume}: it stays as it is: {why}"))
 }
 
 /// The objects that decide about room.
-async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
+pub(super) async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
     let everything = ListParams::default();
     let nodes = api::<Node>(client).list(&everything).await.map_err(api_error)?.items;
     let replicas = api::<Replica>(client).list(&everything).await.map_err(api_error)?.items;

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
-use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY};
-use addax_api::volume::{SnapshotTree, VolumeState};
+use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY, REASON_NO_SPACE};
+use addax_api::volume::SnapshotTree;
 use addax_api::{ConditionStatus, LABEL_VOLUME, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume, condition, name};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
@@ -15,7 +15,7 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{api, api_error, progress, wait_until};
+use super::{api, api_error, because, explained, progress, wait_until};
 use crate::output::{self, Format};
 
 /// The longest description, in characters.
@@ -23,7 +23,7 @@ const DESCRIPTION_MAX: usize = 256;
 
 #[derive(Debug, Subcommand)]
 pub enum SnapshotVerb {
-    /// Take a snapshot of an attached volume and wait until every copy in sync has it.
+    /// Take a snapshot of a volume, attached or not, and wait until every in-sync replica has it.
     #[command(after_help = "Example: addax snapshot create data --name before-upgrade")]
     Create {
         /// Name of the volume.
@@ -34,7 +34,7 @@ pub enum SnapshotVerb {
         /// What it is for.
         #[arg(long, default_value = "")]
         description: String,
-        /// Ask for it and do not wait: of a volume that is not attached it is taken once that is so.
+        /// Request the snapshot and do not wait for it.
         #[arg(long)]
         no_wait: bool,
         /// Seconds to wait.
@@ -92,7 +92,7 @@ pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: boo
     match verb {
         SnapshotVerb::Create { volume, name, description, no_wait, timeout } => {
             let name = name.unwrap_or_else(|| made_up(&volume));
-            create(client, &volume, &name, description, no_wait).await?;
+            create(client, &volume, &name, description).await?;
             if !no_wait {
                 let bar = progress(quiet, format!("{name}: being taken"));
                 wait_taken(client, &name, Duration::from_secs(timeout)).await?;
@@ -158,13 +158,7 @@ pub(super) async fn require_volume(client: &Client, volume: &str) -> Result<Volu
     found.with_context(|| format!("volume {volume:?} does not exist"))
 }
 
-pub(super) async fn create(
-    client: &Client,
-    volume: &str,
-    snapshot: &str,
-    description: String,
-    no_wait: bool,
-) -> Result<()> {
+pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, description: String) -> Result<()> {
     name::validate_label("snapshot name", snapshot, name::MAX_LABEL)?;
     let length = description.chars().count();
     if length > DESCRIPTION_MAX {
@@ -174,10 +168,6 @@ pub(super) async fn create(
     if found.metadata.deletion_timestamp.is_some() {
         bail!("volume {volume} is being removed");
     }
-    let attached = found.status.as_ref().is_some_and(|status| status.state == VolumeState::Attached);
-    if !attached && !no_wait {
-        bail!("volume {volume} is not attached: attach it first, or ask with --no-wait for when it is");
-    }
     let mut object =
         Snapshot::new(snapshot, SnapshotSpec { volume: volume.to_owned(), description, ..SnapshotSpec::default() });
     object.metadata.labels = Some([(LABEL_VOLUME.to_owned(), volume.to_owned())].into());
@@ -185,21 +175,21 @@ pub(super) async fn create(
     Ok(())
 }
 
-/// Waits until it can be used; says why not when that takes too long. The wish stays.
+/// Waits until the snapshot can be used. After a timeout the request stays; one that a disk has no space for is withdrawn.
 pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration) -> Result<()> {
-    let mut reason = String::new();
-    let snapshots = api::<Snapshot>(client);
-    let waited = wait_until(&snapshots, snapshot, limit, "taken", |found| {
-        let status = found?.status.clone().unwrap_or_default();
-        let ready = condition::get(&status.conditions, CONDITION_READY);
-        reason = ready.map(|ready| format!("{}: {}", ready.reason, ready.message)).unwrap_or_default();
-        status.ready.then_some(())
-    });
-    let waited = waited.await;
-    waited.map_err(|error| match reason.is_empty() {
-        true => error,
-        false => error.context(format!("{reason}; the wish stays: `addax snapshot delete {snapshot}` takes it back")),
+    let (mut reason, mut message) = (String::new(), String::new());
+    let waited = wait_until(&api::<Snapshot>(client), snapshot, limit, "taken", |found| {
+        let status = found?.status.as_ref()?;
+        (reason, message) = explained(&status.conditions, CONDITION_READY);
+        (status.ready || reason == REASON_NO_SPACE).then_some(())
     })
+    .await;
+    if reason == REASON_NO_SPACE {
+        delete(client, snapshot, None).await?;
+        bail!("snapshot {snapshot} was not taken: {message}");
+    }
+    let why = format!("{reason}: {message}; the request stays until `addax snapshot delete {snapshot}` withdraws it");
+    waited.map_err(|error| because(error, Some(&why).filter(|_| !reason.is_empty()).map(String::as_str)))
 }
 
 pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Duration>) -> Result<()> {
@@ -216,7 +206,7 @@ pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Durati
         found.is_none().then_some(())
     });
     let waited = waited.await;
-    waited.map_err(|error| if reason.is_empty() { error } else { error.context(reason) })
+    waited.map_err(|error| because(error, Some(&reason)))
 }
 
 /// Asks for it, and waits for the answer under its id.

@@ -4,14 +4,11 @@
 
 use std::time::Duration;
 
-use addax_api::placement::DataLocality;
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
-use addax_api::volume::{
-    CONDITION_ACCESSIBLE, CONDITION_DELETION_BLOCKED, CONDITION_LOCAL, CONDITION_RECOVERY_HOLD, Endpoint, Robustness,
-    VolumeSource, VolumeState,
-};
+use addax_api::volume::{CONDITION_DELETION_BLOCKED, Endpoint, Robustness, VolumeSource, VolumeState};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
+use addax_plan::volume::attachment_obstacle;
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
@@ -21,7 +18,8 @@ use serde_json::json;
 use super::choices::Choices;
 use super::recovery::{self, Ask};
 use super::{
-    adopt, api, api_error, clone, connect, events, expand, host_secret, progress, room, setting, verify, wait_until,
+    adopt, api, api_error, because, clone, connect, events, expand, host_secret, progress, room, setting, verify,
+    wait_until,
 };
 use crate::output::{self, Format};
 
@@ -74,7 +72,7 @@ pub enum VolumeVerb {
     },
     /// Make a new volume that begins as what another one holds now: takes a snapshot and a volume from it.
     ///
-    /// The volume must be attached and may be in use. The snapshot stays as long as the new volume rests on it; with --full it
+    /// The volume may be detached or in use. The snapshot stays as long as it backs the new volume; with --full it
     /// goes when everything is copied.
     #[command(after_help = "Example: addax volume clone data copy\n\n\
                             Exit code 0: the new volume can be attached. 1: it cannot; the message says what is there.")]
@@ -93,7 +91,8 @@ pub enum VolumeVerb {
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604800))]
         timeout: u64,
     },
-    /// Change what a volume wants. Copies are made, moved or removed afterwards, while it is attached.
+    /// Change the spec of a volume. Replicas are added, moved or removed afterwards; adding one needs an attached volume or offline
+    /// rebuilding.
     #[command(after_help = "Example: addax volume set data --replicas 2 --data-locality best-effort")]
     Set {
         /// Name of the volume.
@@ -160,13 +159,13 @@ pub enum VolumeVerb {
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Make a volume larger while it is used. All copies grow, or none; it never shrinks.
+    /// Expand a volume, attached or not. A volume never shrinks.
     ///
-    /// A volume that is detached gets the room on all its disks, and grows when it is attached next. File systems on it are made
-    /// larger by their own tools afterwards.
+    /// The in-sync replicas are expanded; any other replica follows before it is rebuilt. Expand the file system on the volume with
+    /// its own tools afterwards.
     #[command(after_help = "Example: addax volume expand data 20GiB\n\n\
-                            Exit code 0: hosts see the size, or will when the volume is attached next; stderr says which. \
-                            1: refused, with nothing changed, or not done in time; the message says which.")]
+                            Exit code 0: the volume has the new size. \
+                            1: rejected, with nothing changed, or not done in time; the message says which.")]
     Expand {
         /// Name of the volume.
         name: String,
@@ -386,11 +385,8 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
         }
         VolumeVerb::Expand { name, size, timeout } => {
             let bar = progress(quiet, format!("{name}: to be {} large", output::bytes(size)));
-            let left = expand::run(client, &name, size, Duration::from_secs(timeout), &bar).await?;
+            expand::run(client, &name, size, Duration::from_secs(timeout), &bar).await?;
             bar.finish_and_clear();
-            if let Some(left) = left {
-                eprintln!("{name}: {left}");
-            }
             print_one(client, &name, format).await
         }
         VolumeVerb::Trim { name, timeout } => {
@@ -490,7 +486,7 @@ pub async fn attach(
     }
     let ticket = Ticket { type_: TicketType::Api, node_id: node.to_owned(), parameters: hosts.clone() };
     put_ticket(&api(client), volume, &ticket).await?;
-    wait_served(&volumes, volume, node, limit).await
+    wait_served(client, volume, node, limit).await
 }
 
 /// Whether a ticket of such a type wants the volume. Those of the system's own work go by themselves.
@@ -507,27 +503,16 @@ async fn require_node(client: &Client, node: &str) -> Result<()> {
 }
 
 /// Waits until a node serves the volume; where.
-async fn wait_served(volumes: &Api<Volume>, volume: &str, node: &str, limit: Duration) -> Result<Endpoint> {
-    let mut held = None;
-    let waited = wait_until(volumes, volume, limit, "attached", |found| {
+async fn wait_served(client: &Client, volume: &str, node: &str, limit: Duration) -> Result<Endpoint> {
+    let waited = wait_until(&api::<Volume>(client), volume, limit, "attached", |found| {
         let status = found?.status.as_ref()?;
-        let hold = addax_api::condition::get(&status.conditions, CONDITION_RECOVERY_HOLD);
-        let is_strict = found?.spec.data_locality == DataLocality::StrictLocal;
-        let local =
-            condition::get(&status.conditions, CONDITION_LOCAL).filter(|local| is_strict && !local.message.is_empty());
-        held = hold
-            .or(local)
-            .or(condition::get(&status.conditions, CONDITION_ACCESSIBLE))
-            .map(|hold| hold.message.clone());
-        let there = status.state == VolumeState::Attached && status.current_node_id == node;
-        let endpoint = status.endpoint.clone().filter(|_| there)?;
-        Some(endpoint)
-    });
-    let waited = waited.await;
-    waited.map_err(|error| match held {
-        Some(why) => error.context(format!("the volume is held: {why}")),
-        None => error,
+        status.endpoint.clone().filter(|_| status.state == VolumeState::Attached && status.current_node_id == node)
     })
+    .await;
+    let Err(error) = waited else { return waited };
+    let attachment = api::<VolumeAttachment>(client).get_opt(volume).await.ok().flatten();
+    let ticket = attachment.and_then(|found| found.status?.tickets.remove(TICKET_CLI));
+    Err(because(error, ticket.as_ref().map(|ticket| ticket.message.as_str())))
 }
 
 /// Moves this program's ticket to another node and waits until that serves the volume: the engine is closed in order, and
@@ -553,7 +538,7 @@ pub async fn move_to(
     }
     let patch = json!({ "spec": { "tickets": { TICKET_CLI: { "nodeID": node } } } });
     attachments.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
-    let endpoint = wait_served(&api(client), volume, node, limit).await?;
+    let endpoint = wait_served(client, volume, node, limit).await?;
     Ok((endpoint, ticket.parameters.clone()))
 }
 
@@ -588,13 +573,26 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
         Err(kube::Error::Api(status)) if status.code == 404 => {}
         other => drop(other.map_err(api_error)?),
     }
-    wait_until(&volumes, volume, limit, "detached", |found| {
+    let mut why = None;
+    let waited = wait_until(&volumes, volume, limit, "detached", |found| {
         // One that was deleted while it was attached goes as soon as it is detached.
         let Some(found) = found else { return Some(()) };
-        let state = found.status.as_ref()?.state;
-        matches!(state, VolumeState::Detached | VolumeState::Creating | VolumeState::Deleting).then_some(())
+        why = attachment_obstacle(found).map(str::to_owned);
+        let status = found.status.as_ref()?;
+        let is_detached = matches!(status.state, VolumeState::Detached | VolumeState::Creating | VolumeState::Deleting);
+        (is_detached || status.maintenance).then_some(())
     })
-    .await
+    .await;
+    let Err(error) = waited else { return Ok(()) };
+    let tickets = attachments.get_opt(volume).await.ok().flatten().map(|found| found.spec.tickets).unwrap_or_default();
+    let holder = tickets.iter().find(|(_, ticket)| ticket.type_.is_for_hosts()).map(|(id, ticket)| {
+        format!(
+            "ticket {id} holds it on node {}; {}",
+            ticket.node_id,
+            addax_plan::attachment::release(volume, id, ticket)
+        )
+    });
+    Err(because(error, holder.or(why).as_deref()))
 }
 
 /// Deletes a detached volume and waits until it is gone.
@@ -604,8 +602,11 @@ pub async fn remove(client: &Client, volume: &str, limit: Duration) -> Result<()
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
     let state = found.status.as_ref().map(|s| s.state).unwrap_or_default();
     let is_attached = !found.spec.node_id.is_empty() || matches!(state, VolumeState::Attached | VolumeState::Attaching);
-    if is_attached && is_held(client, volume, |type_| type_ != TicketType::OfflineRebuild).await? {
-        bail!("volume {volume} is attached to {}: detach it first", found.spec.node_id);
+    if is_attached && is_held(client, volume, |type_| type_ != TicketType::Maintenance).await? {
+        bail!(
+            "volume {volume} is attached to {}: detach it first with `addax volume detach {volume}`",
+            found.spec.node_id
+        );
     }
     volumes.delete(volume, &DeleteParams::default()).await.map_err(api_error)?;
     let mut reason = None;
@@ -615,10 +616,7 @@ pub async fn remove(client: &Client, volume: &str, limit: Duration) -> Result<()
         found.is_none().then_some(())
     });
     let waited = waited.await;
-    waited.map_err(|error| match reason {
-        Some(reason) => error.context(reason),
-        None => error,
-    })
+    waited.map_err(|error| because(error, reason.as_deref()))
 }
 
 fn confirm(volume: &str) -> Result<bool> {
@@ -630,7 +628,7 @@ fn confirm(volume: &str) -> Result<bool> {
     Ok(line.trim() == volume)
 }
 
-const HEADER: [&str; 8] = ["name", "state", "robustness", "size", "in sync", "rebuilding", "node", "endpoint"];
+const HEADER: [&str; 9] = ["name", "state", "robustness", "size", "used", "in sync", "rebuilding", "node", "endpoint"];
 
 /// What it has, and what it is to have where that is more.
 fn size(volume: &Volume) -> String {
@@ -648,9 +646,10 @@ fn row(volume: &Volume) -> Vec<String> {
     let endpoint = status.endpoint.as_ref().map(place).unwrap_or_default();
     vec![
         volume.name_any(),
-        status.state.as_str().to_owned(),
+        if status.maintenance { "maintenance" } else { status.state.as_str() }.to_owned(),
         status.robustness.as_str().to_owned(),
         size(volume),
+        output::bytes(status.used_bytes),
         format!("{in_sync}/{}", volume.spec.number_of_replicas),
         rebuilding.to_string(),
         status.current_node_id.clone(),
@@ -710,7 +709,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     println!();
     output::print(
         format,
-        &["replica", "node", "disk", "state", "mode", "progress", "nqn"],
+        &["replica", "node", "disk", "state", "mode", "progress", "used", "nqn"],
         &replicas.items,
         |replica| {
             let mode = modes.get(&replica.name_any());
@@ -721,12 +720,19 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
                 replica.status.as_ref().map(|s| s.current_state.as_str()).unwrap_or_default().to_owned(),
                 mode.map(|m| format!("{:?}", m.mode)).unwrap_or_default(),
                 mode.and_then(|m| m.progress_percent).map(|p| format!("{p} %")).unwrap_or_default(),
+                output::bytes(replica.status.as_ref().map_or(0, |status| status.used_bytes())),
                 nqn::replica_nqn(&replica.name_any()),
             ]
         },
     )?;
     for condition in &status.conditions {
         println!("{}: {:?} ({}) {}", condition.type_, condition.status, condition.reason, condition.message);
+    }
+    for replica in &replicas.items {
+        let conditions = replica.status.as_ref().map_or(&[][..], |status| &status.conditions);
+        if let Some(blocked) = condition::get(conditions, addax_api::replica::CONDITION_DELETION_BLOCKED) {
+            println!("deletion of replica {} is blocked ({}): {}", replica.name_any(), blocked.reason, blocked.message);
+        }
     }
     Ok(())
 }

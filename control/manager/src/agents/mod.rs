@@ -134,7 +134,11 @@ impl Agents {
                 Ok(())
             }
             Err(status) => {
-                let refusal = Refusal { message: status.message(), over: status.code() == Code::FailedPrecondition };
+                let refusal = Refusal {
+                    message: status.message(),
+                    over: status.code() == Code::FailedPrecondition,
+                    no_space: status.code() == Code::ResourceExhausted,
+                };
                 self.store.agent_refused(node, &target, refusal, Timestamp::now());
                 Err(CallError::Refused { node: node.to_owned(), status: Box::new(status) })
             }

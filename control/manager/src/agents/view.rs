@@ -193,6 +193,7 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
         growth_error: disk.growth_error,
         unmanaged_bytes: bytes(disk.unmanaged_bytes),
         unmanaged_count: disk.unmanaged_count,
+        snapshot_bytes: bytes(disk.snapshot_bytes),
         unmanaged: disk.unmanaged.into_iter().map(lvol).collect(),
         reason: disk.reason,
         message: disk.message,
@@ -226,6 +227,8 @@ fn wish(request: pb::PutDiskRequest) -> DiskWish {
         erase: request.erase,
         uuid: request.uuid,
         device: request.device,
+        reserved: bytes(request.reserved_bytes),
+        over_provisioning: request.over_provisioning_percent,
     }
 }
 
@@ -251,6 +254,8 @@ pub(super) fn put_disk(name: String, wish: DiskWish) -> pb::PutDiskRequest {
         erase: wish.erase,
         uuid: wish.uuid,
         device: wish.device,
+        reserved_bytes: u64::try_from(wish.reserved).unwrap_or(0),
+        over_provisioning_percent: wish.over_provisioning,
     }
 }
 

@@ -96,6 +96,8 @@ pub(crate) struct Refusal<'a> {
     pub(crate) message: &'a str,
     /// It can never be done, as it was asked.
     pub(crate) over: bool,
+    /// A disk has too little space for it.
+    pub(crate) no_space: bool,
 }
 
 /// Something new about an agent.
@@ -300,8 +302,8 @@ impl Datastore {
         };
         view.failures.retain(|other, _| !is_older(other));
         failures.retain(|(_, other), _| !is_older(other));
-        let Refusal { message, over } = refusal;
-        view.failures.insert(target.clone(), CallFailure { message: message.to_owned(), retry_at, over });
+        let Refusal { message, over, no_space } = refusal;
+        view.failures.insert(target.clone(), CallFailure { message: message.to_owned(), retry_at, over, no_space });
         drop(state);
         self.wake(AgentInstance::of(target).keys(node));
     }
@@ -444,7 +446,7 @@ mod tests {
         let retry_at = |store: &Datastore| store.read(|observed| observed.agents["n1"].failures[&target()].retry_at);
         let mut delays = Vec::new();
         for _ in 0..10 {
-            store.agent_refused("n1", &target(), Refusal { message: "no", over: false }, at(0));
+            store.agent_refused("n1", &target(), Refusal { message: "no", over: false, no_space: false }, at(0));
             delays.push(retry_at(&store).duration_since(at(0)).as_millis());
         }
         assert_eq!(delays[..3], [500, 1000, 2000]);
@@ -452,7 +454,7 @@ mod tests {
         let mark = store.agent_mark("n1", &AgentInstance::of(&target()));
         store.agent_answered("n1", &target(), mark, None);
         assert!(store.read(|observed| observed.agents["n1"].failures.is_empty()));
-        store.agent_refused("n1", &target(), Refusal { message: "no", over: false }, at(0));
+        store.agent_refused("n1", &target(), Refusal { message: "no", over: false, no_space: false }, at(0));
         assert_eq!(retry_at(&store).duration_since(at(0)).as_millis(), 500);
     }
 

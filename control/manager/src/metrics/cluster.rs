@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use addax_api::node::CONDITION_READY;
 use addax_api::recurring_job::JobPhase;
 use addax_api::volume::{CONDITION_RECOVERY_HOLD, VolumeState};
-use addax_api::{Condition, Node, ResourceExt, Volume, condition, node::CONDITION_READY};
+use addax_api::{Condition, Node, ResourceExt, Volume, condition};
 use addax_plan::action::Kind;
 use addax_plan::observed::{MemberMode, Observed, Tabled};
 use prometheus_client::collector::Collector;
@@ -84,11 +85,12 @@ fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
     let (name, status) = (volume.name_any(), volume.status.clone().unwrap_or_default());
     let own = [("volume", name.as_str())];
     samples.add("volume_robustness", &[own[0], ("robustness", status.robustness.as_str())], 1.0);
-    samples.add("volume_attached", &own, flag(status.state == VolumeState::Attached));
+    samples.add("volume_attached", &own, flag(status.state == VolumeState::Attached && !status.maintenance));
     samples.add("volume_recovery_hold", &own, flag(condition::is_true(&status.conditions, CONDITION_RECOVERY_HOLD)));
     samples.add("volume_copies_wanted", &own, f64::from(volume.spec.number_of_replicas));
     if let Some(config) = &status.config {
         samples.add("volume_size_bytes", &own, config.size as f64);
+        samples.add("volume_used_bytes", &own, status.used_bytes as f64);
         samples.add("volume_copies_in_sync", &own, config.in_sync.len() as f64);
     }
     let snapshots = observed.snapshots.of_volume(&name).filter_map(|snapshot| snapshot.status.as_ref());
@@ -107,6 +109,7 @@ fn node_samples(node: &Node, samples: &mut Samples) {
     for (disk, status) in &status.disk_status {
         let own = [("node", name.as_str()), ("disk", disk.as_str())];
         samples.add("disk_ready", &own, ready(&status.conditions));
+        samples.add("disk_snapshots_bytes", &own, status.storage_snapshots as f64);
         samples.add("disk_capacity_bytes", &own, status.storage_maximum as f64);
         samples.add("disk_available_bytes", &own, status.storage_available as f64);
         samples.add("disk_scheduled_bytes", &own, status.storage_scheduled as f64);

@@ -6,13 +6,14 @@
 
 use addax_api::kubernetes::DrainPolicy;
 use addax_api::node::{CONDITION_DRAINABLE, CONDITION_READY};
-use addax_api::{ConditionStatus, InstanceState, Node, Replica, ResourceExt, condition};
+use addax_api::{ConditionStatus, Node, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
 use super::{NodeView, Write};
 use crate::action::{Action, Severity};
+use crate::health;
 use crate::observed::{Observed, Tabled};
-use crate::volume::state_of;
+use crate::volume::removal_obstacle;
 use crate::write::{self, some};
 
 /// How often the volumes of a cordoned node are looked at, in seconds.
@@ -82,10 +83,16 @@ fn obstacle(observed: &Observed, node: &str, policy: DrainPolicy, now: Timestamp
     let copies = observed.replicas.on_node(node);
     let volume = |copy: &Replica| copy.spec.volume_name.clone();
     if policy == DrainPolicy::EvictAll {
-        return some(copies.map(volume)).map(|volumes| ("Evicting", format!("it has copies of {volumes}")));
+        let volumes = some(copies.map(volume))?;
+        let mut all = observed.replicas.on_node(node).filter_map(|copy| observed.volumes.get(&copy.spec.volume_name));
+        let why = all.find_map(removal_obstacle).map(|why| format!("; {why}")).unwrap_or_default();
+        return Some(("Evicting", format!("it has copies of {volumes}{why}")));
     }
     let volumes = some(copies.filter(|copy| is_needed(observed, copy, now)).map(volume))?;
-    Some(("LastCopy", format!("these volumes cannot do without it: {volumes}")))
+    Some((
+        "LastCopy",
+        format!("these volumes still need it: {volumes}; `addax node evict {node}` moves their replicas"),
+    ))
 }
 
 /// Whether too few copies in sync would be left. Those on cordoned nodes do not count: they may be drained at the same time.
@@ -95,7 +102,7 @@ fn is_needed(observed: &Observed, copy: &Replica, now: Timestamp) -> bool {
     let stays = |other: &&Replica| {
         let node = other.spec.node_id.as_str();
         let is_open = node != copy.spec.node_id && observed.nodes.get(node).is_some_and(|node| !node.is_cordoned());
-        is_open && observed.is_alive(node, now) && state_of(other) == InstanceState::Running && !other.is_deleting()
+        is_open && health::fault(observed, other, now).is_none() && !other.is_deleting()
     };
     config.filter(|config| config.is_in_sync(&copy.name_any())).is_some_and(|config| {
         config.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(stays).count()

@@ -2,10 +2,9 @@
 //!
 //! While a node is lost, nothing is known of its disks, which is no news of theirs.
 
-use addax_api::node::CONDITION_READY;
+use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY, DISK_NO_INFO, DiskStatus};
 use addax_api::{Condition, ConditionStatus, Node, condition};
 
-use super::NO_DISK_INFO;
 use crate::action::{Action, Severity};
 use crate::write;
 
@@ -16,7 +15,7 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
     let mut events = Vec::new();
     let mut tell = |before: Option<Condition>, after: Option<Condition>, what: &str, reasons: (&str, &str)| {
         let (Some(before), Some(after)) = (before, after) else { return };
-        if before.status == after.status || [&before, &after].iter().any(|condition| condition.reason == NO_DISK_INFO) {
+        if before.status == after.status || [&before, &after].iter().any(|condition| condition.reason == DISK_NO_INFO) {
             return;
         }
         let (severity, reason, message) = match after.status {
@@ -30,16 +29,52 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
         let before = before.disk_status.get(disk).and_then(|status| ready(&status.conditions));
         tell(before, ready(&status.conditions), &format!("disk {disk}"), ("DiskReady", "DiskNotReady"));
     }
+    let low = |disk: Option<&DiskStatus>| {
+        let found = condition::get(&disk?.conditions, CONDITION_LOW_SPACE)?;
+        (found.status == ConditionStatus::True).then(|| found.clone())
+    };
+    for (disk, status) in &after.disk_status {
+        let was = low(before.disk_status.get(disk)).map(|found| found.reason);
+        if let Some(now) = low(Some(status)).filter(|now| was.as_ref() != Some(&now.reason)) {
+            events.push(write::event(old, Severity::Warning, "DiskLowSpace", format!("disk {disk}: {}", now.message)));
+        }
+    }
     events
 }
 
 #[cfg(test)]
 mod tests {
+    use addax_api::node::FileSystemSpace;
+
     use crate::action::Action;
     use crate::build::{agent, at, node, observed};
     use crate::node::plan;
 
     const GIB: i64 = 1 << 30;
+
+    #[test]
+    fn a_nearly_full_disk_or_file_system_is_reported_once() {
+        let seen = observed().with(node("n1").disk("d", 100 * GIB)).with(agent("n1").known_disk("d", 100 * GIB));
+        let mut seen = seen.apply(&plan(&seen, "n1", at(0)));
+        for (used, around, advice) in [
+            (10, 500, None),
+            (10, 5, Some("free space in that file system")),
+            (10, 4, None),
+            (97, 500, Some("enlarge the disk")),
+        ] {
+            let disk = seen.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
+            (disk.used_bytes, disk.available_bytes) = (used * GIB, (100 - used).min(around) * GIB);
+            disk.file_system = Some(FileSystemSpace { size: 1000 * GIB, available: around * GIB });
+            let actions = plan(&seen, "n1", at(1));
+            let event = actions.iter().find_map(|action| match action {
+                Action::Event { reason, message, .. } if reason == "DiskLowSpace" => Some(message),
+                _ => None,
+            });
+            assert_eq!(event.is_some(), advice.is_some(), "{used} {around}");
+            assert!(event.zip(advice).is_none_or(|(event, advice)| event.contains(advice)), "{event:?}");
+            seen = seen.apply(&actions);
+        }
+    }
 
     #[test]
     fn trouble_of_a_disk_is_told_once_and_a_lost_node_is_no_news_of_its_disks() {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! RecurringJob.status.run = n ──▶ each volume that it is for:  running ──▶ done | failed
-//!   (owner of the job)              (owner of the volume)      skipped: not attached, or too late
+//!   (owner of the job)              (owner of the volume)      skipped: nothing to do
 //! ```
 //!
 //! *Once.* Both steps are writes under a version: one manager numbers a run, and one notes in the Volume's status that
@@ -15,7 +15,7 @@
 //! never lets one too many begin. The next run begins when all are over with this one.
 //!
 //! *When things fail.* A run that cannot end on a volume within [`RUN_SECONDS`] has failed there, and lets the next one
-//! in. One that has not begun within the job's deadline is left out.
+//! in. So has one that has not begun within the job's deadline.
 
 mod job;
 mod retention;

@@ -70,7 +70,7 @@ fn beyond<'a>(
     gone
 }
 
-fn taken_by(snapshot: &Snapshot) -> Option<&str> {
+pub(super) fn taken_by(snapshot: &Snapshot) -> Option<&str> {
     snapshot.metadata.labels.as_ref()?.get(LABEL_TAKEN_BY).map(String::as_str)
 }
 

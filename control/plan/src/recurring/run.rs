@@ -1,7 +1,7 @@
 //! A run on one volume, carried out by the volume's owner.
 
 use addax_api::recurring_job::{JobPhase, JobRun, LABEL_TAKEN_BY, RecurringJob, Task};
-use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED};
+use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED, REASON_NO_SPACE};
 use addax_api::volume::VolumeState;
 use addax_api::{LABEL_VOLUME, NAMESPACE, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, condition, name};
 use jiff::Timestamp;
@@ -62,7 +62,7 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
         // One that never had a part in the job may not have been meant then.
         before?;
         let message = format!("it could not begin within {} s", job.spec.starting_deadline_seconds);
-        end(pass, job, &mut run, JobPhase::Skipped, message);
+        end(pass, job, &mut run, JobPhase::Failed, message);
         return Some(run);
     }
     if !may_begin(pass.observed, job, pass.name, pass.now) {
@@ -73,8 +73,14 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
         pass.new.spec.trim = format!("job-{}", suffix(&[&run.job, &number.to_string()], name::REPLICA_SUFFIX_LEN));
     }
     if job.spec.task == Task::Snapshot {
-        if let Some(why) = no_snapshots(pass) {
-            end(pass, job, &mut run, JobPhase::Skipped, why.to_owned());
+        if pass.old.status.as_ref().is_some_and(|status| status.consistency == Some(Consistency::BestEffort)) {
+            let message = "upstream SPDK serves the volume as best effort, and cannot take snapshots of it".to_owned();
+            end(pass, job, &mut run, JobPhase::Failed, message);
+            return Some(run);
+        }
+        if let Some(why) = nothing_to_take(pass, job) {
+            // The job's retention still applies.
+            run.message = why;
             return Some(run);
         }
         let unique = [run.job.as_str(), &pass.old.uid().unwrap_or_default(), &number.to_string()].map(str::to_owned);
@@ -84,14 +90,21 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
     Some(run)
 }
 
-/// Why no snapshot of the volume can be taken now. What nobody writes to is as it was at the last one.
-fn no_snapshots(pass: &Pass<'_>) -> Option<&'static str> {
-    let status = pass.old.status.clone().unwrap_or_default();
-    if status.state != VolumeState::Attached {
-        return Some("the volume is not attached, so nothing has been written");
+/// Why the job needs no new snapshot: one of its own holds exactly the volume's current data. Snapshots of others do not count,
+/// because they are not subject to the job's retention.
+fn nothing_to_take(pass: &Pass<'_>, job: &RecurringJob) -> Option<String> {
+    if pass.state() == VolumeState::Creating {
+        return Some("the volume is still being created".to_owned());
     }
-    let stock = status.is_served_by_raid1();
-    stock.then_some("a stock data plane serves the volume as best effort: there are no snapshots of it")
+    let config = pass.config()?;
+    let idle_after = pass.new.status.as_ref().filter(|status| status.reverting().is_none())?.idle_after_epoch?;
+    let is_current = |status: &SnapshotStatus| {
+        status.ready && status.epoch > idle_after && status.head == config.snapshots.head && status.size == config.size
+    };
+    let name = job.name_any();
+    let mut own = pass.observed.snapshots.of_volume(pass.name).filter(|one| retention::taken_by(one) == Some(&name));
+    let current = own.find(|one| !one.is_deleting() && one.status.as_ref().is_some_and(is_current))?;
+    Some(format!("the volume is unchanged since snapshot {}", current.name_any()))
 }
 
 /// Does what is left of a run that is under way.
@@ -123,7 +136,7 @@ fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         if wish.is_none() {
             pass.actions.push(Action::Create(Box::new(Object::Snapshot(wanted(pass, job, run)))));
         }
-        if why.is_none_or(|ready| ready.reason != REASON_LIMIT_REACHED) {
+        if why.is_none_or(|ready| ![REASON_LIMIT_REACHED, REASON_NO_SPACE].contains(&ready.reason.as_str())) {
             return;
         }
         // The volume may have no more: the oldest goes first, unless it is the last one.
@@ -133,6 +146,9 @@ fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
     if !doomed.is_empty() {
         let delete = |snapshot: &&Snapshot| Action::Delete { object: snapshot.reference() };
         pass.actions.extend(doomed.iter().take(DELETED_AT_ONCE).map(delete));
+    } else if run.snapshot.is_empty() && !run.message.is_empty() {
+        let message = std::mem::take(&mut run.message);
+        end(pass, job, run, JobPhase::Skipped, message);
     } else if taken || run.snapshot.is_empty() {
         end(pass, job, run, JobPhase::Done, String::new());
     }

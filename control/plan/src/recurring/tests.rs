@@ -330,7 +330,7 @@ fn a_volume_without_any_label_for_jobs_is_in_the_default_group() {
 }
 
 #[test]
-fn a_volume_that_is_not_attached_is_left_out_and_one_at_its_limit_gives_up_its_oldest() {
+fn a_volume_that_is_being_created_is_skipped_and_one_at_its_limit_gives_up_its_oldest() {
     let job = || recurring_job("job", Task::Snapshot, "@yearly").change(|spec| spec.run_now = "x".to_owned());
     let mut managers = Managers::new(cluster(0).with(volume("v")).with(job()));
     let turn = |managers: &mut Managers| {

@@ -1,11 +1,12 @@
 //! Which nodes and disks can take a copy at all.
 
 use addax_api::condition;
-use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus};
+use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, reservation_limit};
+use addax_api::replica::reserved_bytes;
 use addax_api::{Node, Replica};
 
 use super::flaws::zone;
-use super::{Candidate, Refusal, Request, Scheduler, whole_clusters};
+use super::{Candidate, Refusal, Request, Scheduler};
 use crate::observed::Tabled;
 
 /// Whether any disk of the node comes into question.
@@ -70,7 +71,11 @@ pub(super) fn disk<'a>(
         return Err(Refusal::DiskHoldsCopy);
     }
     let candidate = candidate(scheduler, node, name, spec, status);
-    capacity(scheduler, whole_clusters(request.size, status.cluster_size), &candidate)?;
+    let need = reserved_bytes(request.size, status.cluster_size).saturating_add(request.snapshot_bytes);
+    capacity(scheduler, need, &candidate)?;
+    if let Some((_, until)) = request.backoffs.iter().find(|(place, _)| place.node == node && place.disk == name) {
+        return Err(Refusal::RebuildFailed(*until));
+    }
     Ok(candidate)
 }
 
@@ -87,35 +92,52 @@ fn candidate<'a>(
         maximum: status.storage_maximum,
         available: status.storage_available,
         reserved: spec.storage_reserved.saturating_add(status.storage_unmanaged),
-        scheduled: scheduler.scheduled(node, disk, status.cluster_size),
+        scheduled: scheduler.scheduled(node, disk, status),
         no_overcommit: status.no_overcommit,
     }
 }
 
-/// Whether a copy that is there can be larger: its disk need not take others.
-pub(super) fn growth(scheduler: &Scheduler<'_>, copy: &Replica, size: i64) -> Result<i64, Refusal> {
-    let (node, disk) = (copy.spec.node_id.as_str(), copy.spec.disk_id.as_str());
+/// The disk of an existing replica, and the size of its clusters in bytes. The disk need not be schedulable.
+fn home<'a>(scheduler: &Scheduler<'_>, replica: &'a Replica) -> Result<(Candidate<'a>, i64), Refusal> {
+    let (node, disk) = (replica.spec.node_id.as_str(), replica.spec.disk_id.as_str());
+    let spec = scheduler.observed.nodes.get(node).and_then(|node| node.spec.disks.get(disk));
     let unknown = || Refusal::DiskNotReady("the node has not reported it".to_owned());
-    let object = scheduler.observed.nodes.get(node).ok_or_else(unknown)?;
-    let status = object.status.as_ref().and_then(|status| status.disk_status.get(disk));
-    let (spec, status) = object.spec.disks.get(disk).zip(status).ok_or_else(unknown)?;
-    let need = whole_clusters(size, status.cluster_size) - whole_clusters(copy.spec.size, status.cluster_size);
+    let (spec, status) = spec.zip(scheduler.observed.disk_of(replica)).ok_or_else(unknown)?;
+    Ok((candidate(scheduler, node, disk, spec, status), status.cluster_size))
+}
+
+/// Returns the additional bytes that the replica reserves at the new size, if its disk has them.
+pub(super) fn growth(scheduler: &Scheduler<'_>, copy: &Replica, size: i64) -> Result<i64, Refusal> {
+    let (disk, cluster) = home(scheduler, copy)?;
+    let need = reserved_bytes(size, cluster) - reserved_bytes(copy.spec.size, cluster);
     if need > 0 {
-        capacity(scheduler, need, &candidate(scheduler, node, disk, spec, status))?;
+        capacity(scheduler, need, &disk)?;
     }
     Ok(need.max(0))
 }
 
-/// `available − need > maximum × minimal %`, and `need + scheduled ≤ (maximum − reserved) × over-provisioning %`.
+/// A snapshot takes over the space that the head occupies, and the head keeps its whole reservation.
+pub(super) fn snapshot(scheduler: &Scheduler<'_>, replica: &Replica) -> Result<(), Refusal> {
+    match replica.status.as_ref().map_or(0, |status| status.allocated_bytes) {
+        0 => Ok(()),
+        need => within_limit(scheduler, need, &home(scheduler, replica)?.0),
+    }
+}
+
+/// `available − need > maximum × minimal %`, and [`within_limit`].
 fn capacity(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
-    let settings = scheduler.settings;
-    let keep_free = percent(disk.maximum, settings.storage_minimal_available_percentage);
+    let keep_free = percent(disk.maximum, scheduler.settings.storage_minimal_available_percentage);
     if disk.available.saturating_sub(need) <= keep_free {
         return Err(Refusal::DiskFull { available: disk.available, keep_free });
     }
-    let usable = disk.maximum.saturating_sub(disk.reserved).max(0);
+    within_limit(scheduler, need, disk)
+}
+
+/// `need + scheduled ≤ (maximum − reserved) × over-provisioning %`.
+fn within_limit(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
     let most = if disk.no_overcommit { 100 } else { i64::MAX };
-    let limit = percent(usable, settings.storage_over_provisioning_percentage.min(most));
+    let percent = scheduler.settings.storage_over_provisioning_percentage.min(most);
+    let limit = reservation_limit(disk.maximum, disk.reserved, percent);
     if need.saturating_add(disk.scheduled) > limit {
         return Err(Refusal::DiskOverCommitted { scheduled: disk.scheduled, limit });
     }

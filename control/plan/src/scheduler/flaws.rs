@@ -53,8 +53,7 @@ impl<'a> Beside<'a> {
             beside.flaws = beside.with(observed.nodes.get(&place.node), &place.node, &place.disk);
             beside.zones.push(zone(observed, &place.node));
         }
-        let snapshots = observed.snapshots.of_volume(request.volume).filter_map(|snapshot| snapshot.status.as_ref());
-        beside.coming = snapshots.map(|status| status.allocated_bytes).fold(request.size, i64::saturating_add);
+        beside.coming = request.size.saturating_add(request.snapshot_bytes);
         beside
     }
 

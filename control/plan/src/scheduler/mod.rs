@@ -4,9 +4,9 @@
 //! `rank` chooses among the rest: the place with the fewest [`Flaws`] beside the volume's other copies, then the emptier node,
 //! then the emptier disk, and among equals a hash of the volume's name, so that volumes spread.
 //!
-//! *Invariants.* A copy is placed only where, after it, the disk keeps its share of free space and is not promised
-//! beyond the limit; the same holds for what it takes more when it grows. What is placed in one pass counts for the next
-//! placement of the same pass.
+//! *Invariants.* A replica is placed or expanded only where the disk then keeps its share of free space, and where the reservations
+//! of its replicas plus the space of its snapshots stay within the over-provisioning limit. Placements of one reconcile count for
+//! the next one. Managers decide concurrently, so the disk's agent enforces the same limit again (ADR 35).
 //!
 //! *When things fail.* The answer to "no place" is [`NoPlace`]: one typed reason per disk, and one sentence of them all.
 
@@ -15,16 +15,22 @@ mod flaws;
 mod rank;
 mod refusal;
 
+use addax_api::node::DiskStatus;
 use addax_api::placement::AutoBalance;
+use addax_api::replica::{reserved_bytes, whole_clusters};
 use addax_api::setting::Settings;
 use addax_api::{Replica, VolumeSpec};
 use jiff::Timestamp;
 
+use crate::health;
 use crate::observed::{Observed, Tabled};
 
 pub use flaws::Flaws;
 pub(crate) use refusal::bytes;
 pub use refusal::{NoPlace, NoRoom, Refusal, Refused};
+
+/// What to do when no disk is eligible.
+pub(crate) const MAKE_SPACE: &str = "free space, enable scheduling or add a disk (`addax disk ls` lists the disks)";
 
 /// What a copy needs.
 #[derive(Clone, Debug)]
@@ -33,6 +39,10 @@ pub struct Request<'a> {
     pub volume: &'a str,
     /// Bytes.
     pub size: i64,
+    /// Bytes of the snapshots that are copied to the replica after its rebuild.
+    pub snapshot_bytes: i64,
+    /// Disks on which a rebuild of the volume has failed, each with the end of its backoff.
+    pub backoffs: Vec<(Place, Timestamp)>,
     /// Tags that the node must have.
     pub node_selector: &'a [String],
     /// Tags that the disk must have.
@@ -69,6 +79,8 @@ impl<'a> Request<'a> {
         Self {
             volume,
             size: spec.size,
+            snapshot_bytes: 0,
+            backoffs: Vec::new(),
             node_selector: &spec.node_selector,
             disk_selector: &spec.disk_selector,
             may_share: Sharing {
@@ -114,6 +126,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) available: i64,
     /// What is not for copies: the administrator's reserve and lvols of others.
     pub(crate) reserved: i64,
+    /// The reservations of its replicas plus the space of its snapshots.
     pub(crate) scheduled: i64,
     /// Whether no more may be promised than there is.
     pub(crate) no_overcommit: bool,
@@ -161,7 +174,9 @@ impl<'a> Scheduler<'a> {
         let Some(place) = rank::best(self, request, &fit) else {
             return Err(NoPlace { size: request.size, refusals });
         };
-        self.placed.push((place.clone(), request.size));
+        let disk =
+            self.observed.nodes.get(&place.node).and_then(|node| node.status.as_ref()?.disk_status.get(&place.disk));
+        self.placed.push((place.clone(), reserved_bytes(request.size, disk.map_or(0, |disk| disk.cluster_size))));
         Ok(place)
     }
 
@@ -196,13 +211,38 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Bytes of all copies placed on the disk: those of the snapshot, and those of this pass.
-    fn scheduled(&self, node: &str, disk: &str, cluster: i64) -> i64 {
+    /// Checks that every healthy replica of the volume that is in use can be expanded to `size` bytes.
+    ///
+    /// # Errors
+    /// The first replica whose disk is too small.
+    pub fn grow_volume(&mut self, volume: &str, size: i64) -> Result<(), NoRoom> {
+        let (observed, now) = (self.observed, self.now);
+        let is_used = |replica: &&Replica| {
+            !replica.is_deleting()
+                && replica.spec.failed_at.is_none()
+                && health::fault(observed, replica, now).is_none()
+        };
+        let mut used = observed.replicas.of_volume(volume).filter(is_used);
+        used.try_for_each(|replica| {
+            self.grow(replica, size).or_else(|why| if why.is_lasting() { Err(why) } else { Ok(()) })
+        })
+    }
+
+    /// Checks that the replica's disk can keep the data of the replica's head for a snapshot.
+    ///
+    /// # Errors
+    /// Why the disk cannot.
+    pub(crate) fn snapshot(&self, replica: &Replica) -> Result<(), Refusal> {
+        filter::snapshot(self, replica)
+    }
+
+    /// Bytes that count against the disk's limit, including the placements of this reconcile.
+    fn scheduled(&self, node: &str, disk: &str, status: &DiskStatus) -> i64 {
         let present = self.observed.replicas.promised(node, disk);
-        let present = present.map(|(size, count)| whole_clusters(size, cluster).saturating_mul(count));
+        let present = present.map(|(size, count)| reserved_bytes(size, status.cluster_size).saturating_mul(count));
         let placed =
             self.placed.iter().filter(|(place, _)| place.node == node && place.disk == disk).map(|(_, size)| *size);
-        present.chain(placed).fold(0_i64, i64::saturating_add)
+        present.chain(placed).chain([status.storage_snapshots, status.storage_orphaned]).fold(0, i64::saturating_add)
     }
 }
 
@@ -219,12 +259,6 @@ pub fn scheduled_replicas<'a>(
         .on_node(node)
         .filter(move |replica| replica.spec.disk_id == disk)
         .map(move |replica| (replica.reference().name, whole_clusters(replica.spec.size, cluster)))
-}
-
-/// A size in whole clusters; 0 for a disk whose clusters are not known.
-fn whole_clusters(size: i64, cluster: i64) -> i64 {
-    let cluster = cluster.max(1);
-    size.saturating_add(cluster - 1) / cluster * cluster
 }
 
 #[cfg(test)]

@@ -13,8 +13,7 @@ pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[(&No
         let flaws = beside.with(Some(node), disk.node, disk.disk);
         let own = [(disk.scheduled, disk.maximum)];
         let others = node.status.iter().flat_map(|status| &status.disk_status).filter(|(name, _)| *name != disk.disk);
-        let others = others
-            .map(|(name, other)| (scheduler.scheduled(disk.node, name, other.cluster_size), other.storage_maximum));
+        let others = others.map(|(name, other)| (scheduler.scheduled(disk.node, name, other), other.storage_maximum));
         (
             flaws,
             utilisation(request.size, others.chain(own)),

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use jiff::Timestamp;
+
 /// Why a node or a disk does not take a copy. Sizes are in bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
@@ -30,6 +32,8 @@ pub enum Refusal {
     DiskNotReady(String),
     /// The disk lacks tags.
     DiskTagsMissing(Vec<String>),
+    /// A rebuild of the volume has failed on the disk, which is not used again before this time.
+    RebuildFailed(Timestamp),
     /// Too little would stay free.
     DiskFull {
         /// Free now.
@@ -63,11 +67,12 @@ impl fmt::Display for Refusal {
             Refusal::DiskSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::DiskNotReady(why) => write!(f, "unusable ({why})"),
             Refusal::DiskTagsMissing(tags) => write!(f, "lacking the tags {}", tags.join(", ")),
+            Refusal::RebuildFailed(until) => write!(f, "a rebuild failed there; the next attempt is at {until:.0}"),
             Refusal::DiskFull { available, keep_free } => {
                 write!(f, "{} free, of which {} must stay free", bytes(*available), bytes(*keep_free))
             }
             Refusal::DiskOverCommitted { scheduled, limit } => {
-                write!(f, "{} of {} promised", bytes(*scheduled), bytes(*limit))
+                write!(f, "{} of {} reserved by replicas and snapshots", bytes(*scheduled), bytes(*limit))
             }
         }
     }

@@ -18,6 +18,8 @@ fn request(size: i64) -> Request<'static> {
         local: None,
         only_local: false,
         pressure: None,
+        snapshot_bytes: 0,
+        backoffs: Vec::new(),
         only: None,
     }
 }
@@ -131,9 +133,19 @@ fn what_others_have_on_a_disk_is_not_promised_and_copies_take_whole_clusters() {
     let foreign = disk(|status| status.storage_unmanaged = 60 * GIB);
     assert!(place(&foreign, &request(40 * GIB)).is_ok());
     assert!(place(&foreign, &request(40 * GIB + 1)).is_err());
-    let coarse = disk(|status| status.cluster_size = 30 * GIB).with(replica("a", "w").on("n1", "d").size(1));
-    assert!(place(&coarse, &request(60 * GIB)).is_ok());
-    assert!(place(&coarse, &request(60 * GIB + 1)).is_err());
+    // Each replica has a cluster of metadata.
+    let coarse = disk(|status| status.cluster_size = 15 * GIB).with(replica("a", "w").on("n1", "d").size(1));
+    assert!(place(&coarse, &request(45 * GIB)).is_ok());
+    assert!(place(&coarse, &request(45 * GIB + 1)).is_err());
+}
+
+#[test]
+fn rule_27_snapshots_and_orphans_count_against_the_limit() {
+    let disk = |change: fn(&mut DiskStatus)| observed().with(node("n1").disk("d", 100 * GIB).disk_status("d", change));
+    let used = disk(|status| (status.storage_snapshots, status.storage_orphaned) = (50 * GIB, 10 * GIB));
+    assert!(place(&used, &request(40 * GIB)).is_ok());
+    assert!(place(&used, &request(40 * GIB + 1)).is_err());
+    assert!(place(&used, &Request { snapshot_bytes: 1, ..request(40 * GIB) }).is_err());
 }
 
 #[test]

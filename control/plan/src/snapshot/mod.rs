@@ -38,7 +38,9 @@ use jiff::Timestamp;
 use crate::action::{Action, Severity};
 use crate::observed::{Observed, Tabled};
 use crate::volume::is_reverting_to;
-use crate::{chain, source, write};
+use crate::{chain, health, source, write};
+
+pub(crate) use take::needs_engine;
 
 /// How long the agent of a running replica may take to tell of a snapshot that the replica has, in seconds.
 const TOLD_WITHIN_SECONDS: i64 = 15;
@@ -84,7 +86,7 @@ pub(crate) fn unwanted(observed: &Observed, volume: &str) -> BTreeSet<String> {
 }
 
 /// Every name that was used for the snapshot.
-fn all_names(status: &SnapshotStatus) -> BTreeSet<String> {
+pub(crate) fn all_names(status: &SnapshotStatus) -> BTreeSet<String> {
     let attempt = status.attempt.iter().map(|attempt| &attempt.uuid);
     let own = Some(&status.uuid).filter(|uuid| !uuid.is_empty());
     own.into_iter().chain(attempt).chain(&status.abandoned).cloned().collect()
@@ -138,7 +140,7 @@ impl<'a> Pass<'a> {
         });
         // Those that missed it have it when they got it whole.
         for replica in self.observed.replicas.of_volume(self.volume_name()) {
-            if has_copied(replica, &uuid) {
+            if chain::has_copied(replica, &uuid) {
                 status.replicas.entry(replica.reference().name).or_default();
             }
         }
@@ -154,8 +156,8 @@ impl<'a> Pass<'a> {
             false => (REASON_LOST, "no replica has it any more"),
         };
         condition::set(&mut status.conditions, CONDITION_READY, status.ready, reason, message, now);
-        if let Some(volume) = self.volume().filter(|_| status.ready) {
-            let lacking = chain::lacking(self.observed, volume, status);
+        if self.volume().is_some() && status.ready {
+            let lacking = chain::lacking(self.observed, self.volume_name(), status, now);
             let message = if lacking.is_empty() { String::new() } else { format!("not on {} yet", lacking.join(", ")) };
             let reason = if lacking.is_empty() { "OnAllCopies" } else { "Copying" };
             condition::set(&mut status.conditions, CONDITION_COMPLETE, lacking.is_empty(), reason, &message, now);
@@ -242,24 +244,42 @@ impl<'a> Pass<'a> {
         let clones: Vec<String> = source::clones(self.observed, &status.uuid).into_iter().collect();
         let message = if is_reverting_to(volume, &status.uuid) {
             "the volume is being reverted to it".to_owned()
-        } else if !clones.is_empty() {
+        } else if let Some(first) = clones.first() {
             let clones = clones.join(", ");
-            format!("copies of the volumes {clones} rest on it, which began as it: it goes when these have gone")
+            format!(
+                "it backs the volumes {clones}, and is deleted after them; `addax volume rm {first}` deletes a volume"
+            )
         } else if left.is_empty() {
             "waiting for the agents to tell what an attempt has left".to_owned()
         } else if children.len() > 1 {
-            let children = children.join(" and ");
-            format!("{children} grow out of it: it goes once all but one of these have gone")
+            let (children, volume) = (children.join(" and "), self.volume_name());
+            format!(
+                "it has more than one child ({children}), and is deleted when only one remains; \
+                 `addax snapshot tree {volume}` shows the branches"
+            )
         } else {
-            format!("waiting for the replicas {} to delete it", left.join(", "))
+            let names: Vec<String> = left.iter().map(|replica| replica.name_any()).collect();
+            let why = left.iter().find_map(|replica| self.deletion_obstacle(replica, status));
+            format!("waiting for replica {} to delete it{}", names.join(", "), why.unwrap_or_default())
         };
         let conditions = &mut status.conditions;
         condition::set(conditions, CONDITION_DELETION_BLOCKED, true, "RemovingCopies", &message, self.now);
         if due > self.now { vec![Action::RequeueAt(due)] } else { Vec::new() }
     }
 
-    /// The replicas that have something of it, or may have; each with its node when that does not answer.
-    fn left(&self, told: bool) -> Vec<String> {
+    /// Why the replica does not delete the snapshot, as a suffix of a message.
+    fn deletion_obstacle(&self, replica: &Replica, status: &SnapshotStatus) -> Option<String> {
+        if let Some(fault) = health::fault(self.observed, replica, self.now).filter(|fault| !fault.is_readable()) {
+            return Some(format!(": {}", fault.with_remedy()));
+        }
+        let listed = replica.status.as_ref()?.snapshots.as_ref()?;
+        let mut errors = all_names(status).into_iter().filter_map(|uuid| Some(&listed.get(&uuid)?.deletion_error));
+        let (error, remedy) = (errors.find(|error| !error.is_empty())?, health::fix_on_node(&replica.spec.node_id));
+        Some(format!(": {} reports: {error}; {remedy}", health::named(replica)))
+    }
+
+    /// The replicas that have something of it, or may have.
+    fn left(&self, told: bool) -> Vec<&'a Replica> {
         let status = self.snapshot.status.clone().unwrap_or_default();
         let names = all_names(&status);
         let mut left = Vec::new();
@@ -270,7 +290,7 @@ impl<'a> Pass<'a> {
             let may_have = holder.is_some_and(|holder| !is_missing(replica, &status.uuid, holder.seen, told));
             let down = state_of(replica) != InstanceState::Running;
             if has || may_have || (down && self.may_have_attempts(replica, &status)) {
-                left.push(if down { format!("{name} (node {} is awaited)", replica.spec.node_id) } else { name });
+                left.push(replica);
             }
         }
         left
@@ -294,12 +314,6 @@ fn state_of(replica: &Replica) -> InstanceState {
 /// What the replica has under that name, in bytes of its own.
 fn allocated(replica: &Replica, uuid: &str) -> Option<i64> {
     replica.status.as_ref()?.snapshots.as_ref()?.get(uuid).map(|copy| copy.allocated_bytes)
-}
-
-/// Whether the replica missed it and got it whole from others.
-fn has_copied(replica: &Replica, uuid: &str) -> bool {
-    let told = replica.status.as_ref().and_then(|status| status.snapshots.as_ref()?.get(uuid));
-    told.is_some_and(|copy| copy.copied)
 }
 
 /// Whether the replica certainly has nothing under that name: it was told of and is so no more, or would have been.

@@ -1,22 +1,43 @@
 //! How a snapshot is taken: one attempt after the other.
 
+use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
 use addax_api::snapshot::{
-    Attempt, CONDITION_READY, Holder, REASON_FAILED, REASON_LIMIT_REACHED, REASON_NO_VOLUME, REASON_NOT_ATTACHED,
-    REASON_TAKING, REASON_WAITING,
+    Attempt, CONDITION_READY, Holder, REASON_FAILED, REASON_LIMIT_REACHED, REASON_NO_SPACE, REASON_NO_VOLUME,
+    REASON_NOT_ATTACHED, REASON_TAKING, REASON_WAITING,
 };
-use addax_api::volume::{SnapshotTree, VolumeState};
-use addax_api::{InstanceState, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
+use addax_api::volume::{CONDITION_REBUILDING, Robustness, SnapshotTree, VolumeState};
+use addax_api::{Condition, InstanceState, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
 
 use super::{Pass, allocated, state_of};
 use crate::action::{Action, AgentCall, CallTarget};
 use crate::hash::uuid;
 use crate::observed::{AgentView, Tabled};
-use crate::write;
+use crate::scheduler::Scheduler;
+use crate::volume::attachment_obstacle;
+use crate::{attachment, health, write};
 
 /// Names of abandoned attempts that are kept.
 const ABANDONED_MAX: usize = 16;
 /// The longest pause before another attempt, in seconds.
 const LONGEST_PAUSE_SECONDS: i64 = 60;
+/// How often a snapshot that a disk rejected checks whether there is space now, in seconds.
+const SPACE_CHECK_SECONDS: i64 = 10;
+
+/// Whether the snapshot would be taken if the volume's engine were running.
+pub(crate) fn needs_engine(snapshot: &Snapshot) -> bool {
+    let is_taken = snapshot.status.as_ref().is_some_and(SnapshotStatus::is_taken);
+    let is_possible = |ready: &Condition| ![REASON_LIMIT_REACHED, REASON_NO_SPACE].contains(&ready.reason.as_str());
+    !is_taken && !snapshot.is_deleting() && ready(snapshot).is_some_and(is_possible)
+}
+
+fn ready(snapshot: &Snapshot) -> Option<&Condition> {
+    condition::get(&snapshot.status.as_ref()?.conditions, CONDITION_READY)
+}
+
+/// Whether a disk rejected the last attempt.
+fn has_no_space(snapshot: &Snapshot) -> bool {
+    ready(snapshot).is_some_and(|ready| ready.reason == REASON_NO_SPACE)
+}
 
 /// Why a snapshot is not taken now.
 struct Wait {
@@ -45,7 +66,10 @@ impl<'a> Pass<'a> {
 
     /// Begins an attempt when nothing speaks against it.
     fn begin(&self, new: &mut Snapshot, volume: &Volume) -> Vec<Action> {
-        let node = match self.place(volume).and_then(|node| self.permitted(volume).map(|()| node)) {
+        if let Some(due) = self.next_space_check() {
+            return vec![Action::RequeueAt(due)];
+        }
+        let node = match self.permitted(volume).and_then(|()| self.place(volume)) {
             Ok(node) => node,
             Err(why) => {
                 self.not_ready(new, &why);
@@ -67,9 +91,25 @@ impl<'a> Pass<'a> {
         status.attempts += 1;
         let uuid = uuid(&["snapshot", &self.snapshot.uid().unwrap_or_default(), &status.attempts.to_string()]);
         status.attempt = Some(Attempt { uuid: uuid.clone(), after_version: tree(volume).version });
+        status.epoch = self.observed.config_of(self.volume_name()).map_or(0, |config| config.epoch);
         status.retry_at = None;
         self.not_ready(new, &wait(REASON_TAKING, format!("attempt {uuid}")));
         vec![self.ask(node, uuid)]
+    }
+
+    /// When to check again whether a snapshot fits that a disk rejected; `None` if it may be attempted. An attempt pauses the
+    /// hosts, so none is made while the disks' statuses show that it would fail. Only the agents decide about the first attempt,
+    /// because these statuses lag behind.
+    fn next_space_check(&self) -> Option<jiff::Timestamp> {
+        let status = self.snapshot.status.as_ref().filter(|_| has_no_space(self.snapshot))?;
+        let settings = self.observed.settings_in_force();
+        let scheduler = Scheduler::new(self.observed, &settings, self.now);
+        let in_sync = &self.observed.config_of(self.volume_name())?.in_sync;
+        let mut replicas = in_sync.iter().filter_map(|name| self.observed.replicas.get(name));
+        match replicas.any(|replica| scheduler.snapshot(replica).is_err()) {
+            true => Some(write::after(self.now, SPACE_CHECK_SECONDS)),
+            false => status.retry_at.as_ref().map(|time| time.0).filter(|due| *due > self.now),
+        }
     }
 
     /// Makes room for the name of one more attempt. A name is forgotten when no replica can have anything under it; answers whom that
@@ -107,6 +147,16 @@ impl<'a> Pass<'a> {
         let target = CallTarget::Snapshot(self.name.to_owned(), attempt.uuid.clone());
         let failure = self.agent(volume).and_then(|agent| agent.failures.get(&target));
         match failure {
+            Some(failure) if failure.no_space => {
+                let actions = self.abandon(new, attempt, &failure.message);
+                let message = format!(
+                    "{}; delete snapshots on that disk (`addax snapshot list`), enlarge the disk, or accept over-provisioning \
+                     (`addax setting set {STORAGE_OVER_PROVISIONING_PERCENTAGE} PERCENT`)",
+                    failure.message
+                );
+                self.not_ready(new, &wait(REASON_NO_SPACE, message));
+                actions
+            }
             Some(failure) if failure.over => self.abandon(new, attempt, &failure.message),
             Some(failure) if self.now < failure.retry_at => {
                 self.not_ready(new, &wait(REASON_FAILED, failure.message.clone()));
@@ -171,8 +221,12 @@ impl<'a> Pass<'a> {
     fn place<'v>(&self, volume: &'v Volume) -> Result<&'v str, Wait> {
         let status = volume.status.as_ref().filter(|status| status.state == VolumeState::Attached);
         let Some(status) = status else {
-            let message = "the volume is not attached: it is taken when it is";
-            return Err(wait(REASON_NOT_ATTACHED, message));
+            let faulted = volume.status.as_ref().filter(|status| status.robustness == Robustness::Faulted);
+            let no_source = faulted.and_then(|status| condition::get(&status.conditions, CONDITION_REBUILDING));
+            let tickets = self.observed.attachments.get(self.volume_name()).and_then(|found| found.status.as_ref());
+            let why = no_source.map(|found| found.message.as_str()).or(attachment::obstacle(tickets));
+            let why = why.or(attachment_obstacle(volume)).unwrap_or("it is being started");
+            return Err(wait(REASON_NOT_ATTACHED, format!("waiting for the volume's engine: {why}")));
         };
         if status.is_served_by_raid1() {
             let message = "a stock data plane serves the volume as best effort: there are no snapshots of it";
@@ -183,7 +237,8 @@ impl<'a> Pass<'a> {
             return Err(wait(REASON_WAITING, message));
         }
         if self.agent(volume).is_none() {
-            let message = format!("the agent of node {}, which serves the volume, is awaited", status.current_node_id);
+            let (node, remedy) = (&status.current_node_id, health::revive_node(&status.current_node_id));
+            let message = format!("the agent of node {node}, which serves the volume, does not respond; {remedy}");
             return Err(wait(REASON_NOT_ATTACHED, message));
         }
         Ok(&status.current_node_id)
@@ -199,7 +254,8 @@ impl<'a> Pass<'a> {
         };
         if taken.len() >= count_max as usize {
             let message = format!(
-                "the volume has {} snapshots; {count_max} are allowed (spec.snapshotMaxCount): delete one first",
+                "the volume has {} snapshots; {count_max} are allowed (spec.snapshotMaxCount): delete one first with \
+                 `addax snapshot delete NAME`",
                 taken.len()
             );
             return Err(wait(REASON_LIMIT_REACHED, message));
@@ -208,7 +264,8 @@ impl<'a> Pass<'a> {
         let size_max = volume.spec.snapshot_max_size;
         if size_max > 0 && bytes >= size_max {
             let message = format!(
-                "the volume's snapshots hold {bytes} bytes; {size_max} are allowed (spec.snapshotMaxSize): delete one first"
+                "the volume's snapshots hold {bytes} bytes; {size_max} are allowed (spec.snapshotMaxSize): delete one first \
+                 with `addax snapshot delete NAME`"
             );
             return Err(wait(REASON_LIMIT_REACHED, message));
         }
@@ -227,7 +284,7 @@ impl<'a> Pass<'a> {
         let own = place(self.snapshot, false);
         let waiting = self.siblings().filter(|(other, status)| {
             // Of one that is being deleted nobody asks any more, but its last call may be under way.
-            !status.is_taken() && (!other.is_deleting() || status.attempt.is_some())
+            !status.is_taken() && (!(other.is_deleting() || has_no_space(other)) || status.attempt.is_some())
         });
         let places = waiting.map(|(other, status)| place(other, status.attempt.is_some()));
         places.filter(|place| *place < own).max().map(|(_, _, name)| name)

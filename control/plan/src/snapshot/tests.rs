@@ -56,7 +56,7 @@ fn record(mut observed: Observed, uuid: &str, version: u64, replicas: &[&str]) -
 fn told(mut observed: Observed, replica: &str, names: &[(&str, i64)]) -> Observed {
     let mut object = observed.replicas.get(replica).unwrap().clone();
     let copy = |(name, bytes): &(&str, i64)| {
-        ((*name).to_owned(), addax_api::replica::SnapshotCopy { allocated_bytes: *bytes, copied: false })
+        ((*name).to_owned(), addax_api::replica::SnapshotCopy { allocated_bytes: *bytes, ..Default::default() })
     };
     object.status.get_or_insert_default().snapshots = Some(names.iter().map(copy).collect());
     observed.replicas.put(std::sync::Arc::new(object));
@@ -188,7 +188,7 @@ fn an_object_goes_after_what_replicas_have_of_it() {
     let (seen, _) = step(&seen, "s", 1);
     let status = status_of(&seen, "s");
     let message = &condition::get(&status.conditions, CONDITION_DELETION_BLOCKED).unwrap().message;
-    assert_eq!(message, "waiting for the replicas a, b to delete it");
+    assert_eq!(message, "waiting for replica a, b to delete it");
     let (seen, _) = step(&told(seen, "a", &[]), "s", 2);
     assert!(seen.snapshots.get("s").is_some());
     let (seen, _) = step(&told(seen, "b", &[("other", 1)]), "s", 3);

@@ -171,7 +171,7 @@ fn a_replica_goes_when_one_copy_at_most_needs_its_snapshots_and_that_is_made() {
     assert!(outcome(&leaving).0);
     let unmade = leaving.clone().with(grown("c-1", "c"));
     let (removes, why) = outcome(&unmade);
-    assert!(!removes && why.contains("c-1 of volume c is being made"), "{why}");
+    assert!(!removes && why.contains("c-1 of volume c is being created"), "{why}");
     let one = leaving.with(grown("c-1", "c").made_as(UUID));
     assert!(outcome(&one).0);
     let (removes, why) = outcome(&one.clone().with(grown("e-1", "e").made_as(UUID)));

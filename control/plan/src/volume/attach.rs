@@ -6,22 +6,31 @@
 //! rebuild. It never moves: for another node it is stopped, removed, and made again there. An engine on a dead node is
 //! removed only when its volume is wanted elsewhere or nowhere.
 //!
-//! *Invariant.* A replica that the record names stays in the engine's list unless its own object is being deleted and
-//! others in sync remain.
+//! *Invariants.* A replica that the record names stays in the engine's list unless its own object is being deleted and
+//! healthy ones remain in sync. An engine that was started for maintenance never admits hosts: it is replaced when a host's ticket
+//! arrives. `status.idleAfterEpoch` is cleared before an engine for hosts is created.
 
 use std::collections::BTreeMap;
 
+use addax_api::access::Frontend;
 use addax_api::engine::Mode;
-use addax_api::volume::{CONDITION_REPLICAS_READY, VolumeConfig, VolumeState};
-use addax_api::{DesiredState, Engine, EngineSpec, InstanceState, ReplicaAddress, ReplicaStatus, condition, name};
+use addax_api::volume::{CONDITION_ENGINE_READY, CONDITION_REPLICAS_READY, VolumeConfig, VolumeState};
+use addax_api::{
+    DesiredState, Engine, EngineSpec, InstanceState, Replica, ReplicaAddress, ReplicaStatus, ResourceExt, condition,
+    name,
+};
 
-use super::{Pass, hosts, members, process, state_of};
+use super::{Pass, hosts, members, process, report, revert, state_of};
 use crate::action::{Action, Object};
 use crate::observed::Tabled;
-use crate::{replenish, write};
+use crate::{health, replenish, write};
 
 /// How long an engine's start waits for replicas that may still come, in seconds.
 const REPLICAS_GRACE_SECONDS: i64 = 10;
+/// How long an engine may take to open the volume before that is reported as a failure, in seconds.
+const OPEN_WITHIN_SECONDS: i64 = 10;
+/// Reason of the condition `EngineReady`: the engine cannot open the volume although its in-sync replicas are healthy.
+const OPEN_FAILED: &str = "OpenFailed";
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let wanted = pass.new.spec.node_id.clone();
@@ -29,7 +38,9 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         None if wanted.is_empty() => detached(pass),
         None => start(pass, config, &wanted),
         Some(engine) if engine.is_deleting() || engine.spec.node_id != wanted => detach(pass, engine),
-        Some(engine) if has_moved_replica(pass, config, engine) => detach(pass, engine),
+        Some(engine) if has_moved_replica(pass, config, engine) || must_be_replaced(pass, engine) => {
+            detach(pass, engine)
+        }
         Some(engine) => keep(pass, config, engine),
     }
 }
@@ -44,13 +55,66 @@ fn has_moved_replica(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) ->
     })
 }
 
+/// Whether a maintenance engine has to make way for one that serves hosts. A revert is completed first.
+fn must_be_replaced(pass: &Pass<'_>, engine: &Engine) -> bool {
+    let has_hosts = || hosts::tickets(pass, &engine.spec.node_id).any(|ticket| ticket.type_.is_for_hosts());
+    engine.spec.maintenance && has_hosts() && !revert::is_under_way(pass)
+}
+
+/// Whether the last engine could not open the volume for a reason that the replicas' health does not show.
+pub(super) fn has_failed_to_open(pass: &Pass<'_>) -> bool {
+    pass.condition(CONDITION_ENGINE_READY).is_some_and(|found| found.reason == OPEN_FAILED)
+}
+
+/// Why the engine does not start or stop, and what to do.
+fn engine_error(engine: &Engine) -> String {
+    let (name, node, status) = (engine.name_any(), &engine.spec.node_id, engine.status.clone().unwrap_or_default());
+    let remedy = match status.current_state {
+        InstanceState::Unknown => health::revive_node(node),
+        _ => health::fix_on_node(node),
+    };
+    let why = if status.message.is_empty() { status.current_state.as_str() } else { &status.message };
+    format!("engine {name} on node {node}: {why}; {remedy}")
+}
+
+/// Sets the condition `EngineReady` of an engine that should be running.
+fn report_engine(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine, state: InstanceState) {
+    let due = write::after(pass.since(CONDITION_ENGINE_READY), OPEN_WITHIN_SECONDS);
+    let (reason, message) = match state {
+        InstanceState::Running => {
+            condition::remove(&mut pass.status().conditions, CONDITION_ENGINE_READY);
+            return;
+        }
+        InstanceState::Unknown => ("NodeDown", engine_error(engine)),
+        _ if pass.now < due => {
+            pass.actions.push(Action::RequeueAt(due));
+            ("Starting", format!("the engine is starting on node {}", engine.spec.node_id))
+        }
+        _ if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) => {
+            ("NoSource", report::no_source(pass, config))
+        }
+        _ if pass.healthy(config) < config.in_sync.len() => ("NotRunning", engine_error(engine)),
+        _ => (OPEN_FAILED, engine_error(engine)),
+    };
+    pass.set_condition(CONDITION_ENGINE_READY, false, reason, &message);
+}
+
 fn detached(pass: &mut Pass<'_>) {
+    forget_engine(pass);
     let status = pass.status();
+    status.maintenance = false;
     status.state = VolumeState::Detached;
     status.current_node_id = String::new();
     status.endpoint = None;
     (status.consistency, status.consistency_reason) = (None, None);
     condition::remove(&mut status.conditions, CONDITION_REPLICAS_READY);
+}
+
+/// Removes the condition of an engine that is gone, unless it reports a failure of the volume itself.
+fn forget_engine(pass: &mut Pass<'_>) {
+    if !has_failed_to_open(pass) {
+        condition::remove(&mut pass.status().conditions, CONDITION_ENGINE_READY);
+    }
 }
 
 /// Stops the engine in order, then removes its object; the state changes only when the object is gone.
@@ -59,10 +123,13 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
     status.state = VolumeState::Detaching;
     status.current_node_id = engine.spec.node_id.clone();
     status.endpoint = None;
+    let told = engine.spec.desire_state == DesiredState::Stopped;
+    if engine.status.as_ref().is_some_and(|status| !status.message.is_empty()) && !has_failed_to_open(pass) {
+        pass.set_condition(CONDITION_ENGINE_READY, false, "Stopping", &engine_error(engine));
+    }
     if engine.is_deleting() {
         return;
     }
-    let told = engine.spec.desire_state == DesiredState::Stopped;
     if let Some(draft) = &mut pass.engine_new {
         draft.spec.desire_state = DesiredState::Stopped;
     }
@@ -76,19 +143,28 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
 
 /// Makes the engine when its replicas are ready.
 fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
+    forget_engine(pass);
+    let types: Vec<_> = hosts::tickets(pass, node).map(|ticket| ticket.type_).collect();
+    let maintenance = !types.is_empty() && !types.iter().any(|type_| type_.is_for_hosts());
     let status = pass.status();
+    status.maintenance = maintenance;
+    status.idle_after_epoch = maintenance.then(|| status.idle_after_epoch.unwrap_or(config.epoch));
     status.state = VolumeState::Attaching;
     status.current_node_id = String::new();
     status.endpoint = None;
     if !pass.is_node_up(node) {
-        let message = format!("node {node}, where the volume is to be attached, gives no sign of life");
+        let message = format!(
+            "node {node}, where the volume is to be attached, does not respond; start it, or run `addax volume detach {}`",
+            pass.name
+        );
         pass.set_condition(CONDITION_REPLICAS_READY, false, "NodeDown", &message);
         return;
     }
     if !replicas_ready(pass, config) || process::lacks_image(pass).is_some() {
         return;
     }
-    let frontend = pass.new.spec.frontend;
+    // Not every node supports the volume's frontend.
+    let frontend = if maintenance { Frontend::None } else { pass.new.spec.frontend };
     let (allowed_hosts, terms) = hosts::wanted(pass, node, frontend);
     let spec = EngineSpec {
         volume_name: pass.name.to_owned(),
@@ -97,6 +173,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         desire_state: DesiredState::Running,
         replica_addresses: recorded_addresses(pass, config),
         allowed_hosts,
+        maintenance,
         terms,
         frontend,
         reservations: pass.new.spec.reservations,
@@ -121,6 +198,7 @@ fn replicas_ready(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
         match object.map(|object| (state_of(object), pass.is_node_up(&object.spec.node_id))) {
             Some((InstanceState::Running, true)) => running += 1,
             Some((InstanceState::Error, _) | (_, false)) | None => {}
+            Some(_) if object.is_some_and(|object| health::disk_failure(pass.observed, object).is_some()) => {}
             Some(_) => awaited.push(replica.clone()),
         }
     }
@@ -128,9 +206,9 @@ fn replicas_ready(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
         pass.set_condition(CONDITION_REPLICAS_READY, true, "Ready", "");
         return true;
     }
-    let message = match (running, awaited.is_empty()) {
-        (0, true) => "no copy that has every acknowledged write can be reached".to_owned(),
-        _ => format!("waiting for the copies {}", awaited.join(", ")),
+    let message = match running {
+        0 => report::no_source(pass, config),
+        _ => format!("waiting for replica {} to start", awaited.join(", ")),
     };
     pass.set_condition(CONDITION_REPLICAS_READY, false, "Waiting", &message);
     let due = write::after(pass.since(CONDITION_REPLICAS_READY), REPLICAS_GRACE_SECONDS);
@@ -154,13 +232,16 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
         draft.spec.size = draft.spec.size.max(config.size);
     }
     let state = engine.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state);
-    let endpoint = hosts::endpoint(engine);
+    report_engine(pass, config, engine, state);
+    let endpoint = hosts::endpoint(engine).filter(|_| !engine.spec.maintenance);
     let consistency = engine.status.as_ref().and_then(|status| Some((status.consistency?, status.consistency_reason)));
     let was_attached = pass.state() == VolumeState::Attached;
-    let hosts_wait = !was_attached && hosts::wait(pass, engine);
+    let hosts_wait = !was_attached && !engine.spec.maintenance && hosts::wait(pass, engine);
     let ready = condition::is_true(&pass.status().conditions, CONDITION_REPLICAS_READY);
     let status = pass.status();
     status.current_node_id = engine.spec.node_id.clone();
+    status.maintenance = engine.spec.maintenance;
+    status.idle_after_epoch = status.idle_after_epoch.filter(|_| engine.spec.maintenance);
     if let Some((consistency, reason)) = consistency {
         (status.consistency, status.consistency_reason) = (Some(consistency), reason);
     }
@@ -191,26 +272,26 @@ fn kept_addresses(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> BT
             addresses.insert(name.clone(), address);
         }
     }
-    addresses.retain(|name, _| !may_leave(pass, config, engine, name));
+    addresses.retain(|name, _| match pass.replicas.get(name) {
+        Some(replica) if !replica.is_deleting() => true,
+        // Only a running engine knows which replicas it can reach.
+        Some(replica) => config.is_in_sync(name) && !(members::serving(pass) && can_leave(pass, config, replica)),
+        None => config.names(name),
+    });
     addresses
 }
 
-/// Whether a replica whose object is being deleted may be taken out: others that are in sync, reachable and not being
-/// deleted themselves must remain, as many as acknowledgements need.
-fn may_leave(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine, name: &str) -> bool {
-    let Some(replica) = pass.replicas.get(name) else {
-        return !config.names(name);
+/// Whether an in-sync replica may be taken out of the record: as many other in-sync replicas as acknowledgements need must remain. They must
+/// be readable and not be deleted themselves, and a healthy replica does not leave the data to one on a failed disk.
+pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    let is_connected =
+        |other: &Replica| !members::serving(pass) || pass.mode(other).is_some_and(|mode| mode.mode == Mode::RW);
+    let can_take_over = |other: &&Replica| {
+        let is_as_good = pass.is_healthy(other) || (pass.is_readable(other) && !pass.is_readable(replica));
+        other.metadata.name != replica.metadata.name && !other.is_deleting() && is_connected(other) && is_as_good
     };
-    if !replica.is_deleting() {
-        return false;
-    }
-    let modes = engine.status.as_ref().map(|status| &status.replica_modes);
-    let remaining = config.in_sync.iter().filter(|other| {
-        let stays = pass.replicas.get(*other).is_some_and(|replica| !replica.is_deleting());
-        let reachable = modes.and_then(|modes| modes.get(*other)).is_some_and(|mode| mode.mode == Mode::RW);
-        *other != name && stays && reachable
-    });
-    !config.is_in_sync(name) || remaining.count() >= config.min_in_sync.max(1) as usize
+    let remaining = pass.in_sync(config).filter(can_take_over).count();
+    remaining >= config.min_in_sync.max(1) as usize
 }
 
 fn recorded_addresses(pass: &Pass<'_>, config: &VolumeConfig) -> BTreeMap<String, ReplicaAddress> {

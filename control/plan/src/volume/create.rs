@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use addax_api::replica::CONDITION_INSTANCE_READY;
+use addax_api::replica::{CONDITION_INSTANCE_READY, REASON_NO_SPACE};
 use addax_api::volume::{CONDITION_INITIALISED, Robustness, VolumeConfig, VolumeState};
 use addax_api::{InstanceState, Replica, ResourceExt, condition};
 
@@ -16,7 +16,7 @@ use super::{Pass, clone, state_of};
 use crate::action::Action;
 use crate::observed::Tabled;
 use crate::scheduler::Place;
-use crate::{replenish, source, write};
+use crate::{health, replenish, source, write};
 
 /// How long a new replica may be broken before another place is looked for, in seconds.
 const GIVE_UP_AFTER_SECONDS: i64 = 60;
@@ -42,7 +42,8 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         if outcome.is_ok() {
             doomed.iter().for_each(|name| pass.delete_replica(name));
         }
-        pass.scheduled(outcome);
+        let fault = doomed.iter().find_map(|name| pass.fault(&pass.replicas[name])).map(|fault| format!("{fault}; "));
+        pass.scheduled(outcome.map_err(|why| fault.unwrap_or_default() + &why));
         pass.set_condition(CONDITION_INITIALISED, false, "Waiting", "the copies are being made");
         return;
     }
@@ -76,7 +77,10 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
         let told = |name: &&str| match pass.replicas[*name].status.as_ref().and_then(|status| status.copying.as_ref()) {
             Some(copying) if !copying.message.is_empty() => format!("{name} ({})", copying.message),
             Some(copying) => format!("{name} ({} % copied)", copying.percent),
-            None => (*name).to_owned(),
+            None => match health::agent_message(&pass.replicas[*name]) {
+                "" => (*name).to_owned(),
+                error => format!("{name} ({error}; {})", health::fix_on_node(&pass.replicas[*name].spec.node_id)),
+            },
         };
         let message = format!("waiting for the copies {}", waiting.iter().map(told).collect::<Vec<_>>().join(", "));
         pass.set_condition(CONDITION_INITIALISED, false, "Waiting", &message);
@@ -129,5 +133,11 @@ fn is_made_by(pass: &Pass<'_>, replica: &Replica) -> bool {
 pub(crate) fn give_up_at(replica: &Replica) -> Option<Timestamp> {
     let status = replica.status.as_ref().filter(|status| status.current_state == InstanceState::Error)?;
     let ready = condition::get(&status.conditions, CONDITION_INSTANCE_READY)?;
-    Some(write::after(ready.last_transition_time.0, GIVE_UP_AFTER_SECONDS))
+    Some(write::after(ready.last_transition_time.0, if has_no_space(replica) { 0 } else { GIVE_UP_AFTER_SECONDS }))
+}
+
+/// Whether the agent rejected the replica because its disk has too little unreserved space.
+pub(super) fn has_no_space(replica: &Replica) -> bool {
+    let conditions = replica.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    condition::get(conditions, CONDITION_INSTANCE_READY).is_some_and(|ready| ready.reason == REASON_NO_SPACE)
 }

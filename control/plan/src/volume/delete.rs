@@ -4,13 +4,13 @@
 //! *Invariant.* Data goes only after `deleting` has been written, under the version that showed the volume detached:
 //! a ticket that came in between makes that write fail.
 
-use addax_api::condition;
 use addax_api::volume::{CONDITION_DELETION_BLOCKED, VolumeState};
+use addax_api::{ResourceExt, condition, replica};
 
 use super::Pass;
 use crate::action::Action;
 use crate::observed::Tabled;
-use crate::{source, write};
+use crate::write;
 
 /// Goes on with the deletion. False while the volume must go on living.
 pub(super) fn step(pass: &mut Pass<'_>) -> bool {
@@ -50,10 +50,11 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
     } else if left.is_empty() {
         write::release(&mut pass.new.metadata);
     } else {
-        // What volumes that began as snapshots of this one need goes to them, as soon as it can.
-        let why = left.iter().find_map(|name| source::keeps(pass.observed, name));
-        let why = why.map(|why| format!("; of one of them, {why}")).unwrap_or_default();
-        let message = format!("waiting for the copies {} to be removed{why}", left.join(", "));
+        let why = pass.observed.replicas.of_volume(pass.name).find_map(|left| {
+            let blocked = condition::get(&left.status.as_ref()?.conditions, replica::CONDITION_DELETION_BLOCKED)?;
+            Some(format!("; replica {}: {}", left.name_any(), blocked.message))
+        });
+        let message = format!("waiting for replica {} to be removed{}", left.join(", "), why.unwrap_or_default());
         pass.set_condition(CONDITION_DELETION_BLOCKED, true, "RemovingCopies", &message);
     }
     true
@@ -62,14 +63,13 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
 /// Why the deletion has to wait.
 fn blocked(pass: &Pass<'_>) -> Option<String> {
     let attachment = pass.observed.attachments.get(pass.name);
-    let tickets: Vec<&str> = attachment.into_iter().flat_map(|a| a.spec.tickets.keys()).map(String::as_str).collect();
+    let tickets = attachment.into_iter().flat_map(|found| &found.spec.tickets);
+    let mut tickets = tickets.filter(|(_, ticket)| ticket.type_.is_for_hosts());
     let node = pass.old.spec.node_id.as_str();
-    if !node.is_empty() && !tickets.is_empty() {
-        let tickets = tickets.join(", ");
-        return Some(format!("the volume is attached to node {node} for ticket {tickets}: detach it first"));
+    if let Some((name, ticket)) = tickets.next().filter(|_| !node.is_empty()) {
+        let remedy = crate::attachment::release(pass.name, name, ticket);
+        return Some(format!("the volume is attached to node {node} for ticket {name}; to detach it first, {remedy}"));
     }
-    if !node.is_empty() || pass.engine.is_some() {
-        return Some("the volume is being detached".to_owned());
-    }
-    None
+    let why = super::attachment_obstacle(pass.old).map(|why| format!(": {why}")).unwrap_or_default();
+    (!node.is_empty() || pass.engine.is_some()).then(|| format!("the volume is being detached{why}"))
 }

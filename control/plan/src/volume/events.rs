@@ -1,6 +1,8 @@
 //! What people are told of a volume: the transitions between what was written and what is about to be.
 
-use addax_api::volume::{CONDITION_RECOVERY_HOLD, CONDITION_SCHEDULED, Robustness};
+use addax_api::volume::{
+    CONDITION_ENGINE_READY, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT, CONDITION_SCHEDULED, Robustness,
+};
 use addax_api::{Condition, ConditionStatus, Replica, VolumeStatus, condition};
 
 use super::{Pass, integrity, revert};
@@ -19,6 +21,7 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
     if before.state != after.state {
         let place = match after.current_node_id.as_str() {
             "" => String::new(),
+            node if after.maintenance => format!(" (node {node}, for maintenance)"),
             node => format!(" (node {node})"),
         };
         let message = format!("{} → {}{place}", before.state.as_str(), after.state.as_str());
@@ -35,9 +38,9 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
             Robustness::Degraded => (Severity::Warning, "Degraded"),
             Robustness::Faulted => (Severity::Warning, "Faulted"),
         };
-        let in_sync = after.config.as_ref().map_or(0, |config| config.in_sync.len());
-        let wanted = pass.new.spec.number_of_replicas;
-        let message = format!("{} before; {in_sync} of {wanted} copies in sync", before.robustness.as_str());
+        let why = [CONDITION_REDUNDANT, CONDITION_ENGINE_READY].map(|type_| condition::get(&after.conditions, type_));
+        let why = why.into_iter().flatten().map(|found| format!("; {}", found.message));
+        let message = format!("{} before{}", before.robustness.as_str(), why.collect::<String>());
         tell(severity, reason, message);
     }
     match (hold(before), hold(after)) {
@@ -71,8 +74,7 @@ pub(super) fn of_replica(pass: &Pass<'_>, name: &str, old: &Replica, draft: &Rep
         write::event(pass.old, severity, reason, format!("copy {name} on node {} {what}", draft.spec.node_id))
     };
     if old.spec.failed_at.is_none() && draft.spec.failed_at.is_some() {
-        let modes = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| &status.replica_modes);
-        let why = modes.and_then(|modes| modes.get(name)).map(|mode| mode.message.as_str()).unwrap_or_default();
+        let why = draft.spec.last_failure.as_ref().map_or("", |cause| &cause.message);
         let why = if why.is_empty() { String::new() } else { format!(": {why}") };
         return Some(tell(Severity::Warning, "ReplicaLost", &format!("is out of use{why}")));
     }

@@ -9,21 +9,28 @@ use addax_api::access::{Frontend, Terms};
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint};
+use addax_api::volume_attachment::Ticket;
 use addax_api::{Engine, condition};
 
 use super::{Pass, revert};
 use crate::balance;
+
+/// The tickets that request the volume on that node.
+pub(super) fn tickets<'a>(pass: &Pass<'a>, node: &str) -> impl Iterator<Item = &'a Ticket> {
+    let all = pass.observed.attachments.get(pass.name).into_iter().flat_map(|found| found.spec.tickets.values());
+    all.filter(move |ticket| ticket.node_id == node)
+}
 
 /// The hosts of a new engine on that node, and their terms.
 pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, Terms) {
     let spec = &pass.new.spec;
     let mut terms = Terms { qos: spec.qos, ..Terms::default() };
     // What hosts remember of a volume is wrong once it is reverted.
-    if spec.frontend == Frontend::None || revert::is_under_way(pass) || balance::hosts_wait(pass) {
+    let is_maintenance = pass.engine.map_or(frontend == Frontend::None, |engine| engine.spec.maintenance);
+    if spec.frontend == Frontend::None || is_maintenance || revert::is_under_way(pass) || balance::hosts_wait(pass) {
         return (Vec::new(), terms);
     }
-    let tickets = pass.observed.attachments.get(pass.name).into_iter().flat_map(|found| found.spec.tickets.values());
-    let mut tickets = tickets.filter(|ticket| ticket.node_id == node);
+    let mut tickets = tickets(pass, node);
     if frontend.is_local() {
         let is_used = tickets.any(|ticket| ticket.type_.is_for_hosts());
         return (is_used.then(|| LOCAL_HOST.to_owned()).into_iter().collect(), terms);

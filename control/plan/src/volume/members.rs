@@ -2,32 +2,51 @@
 //!
 //! *Rules.* A replica that the record calls in sync is healthy. One that the engine has put out, and that the record
 //! names no more, has failed. One that was given to the engine but went down before the engine took it has failed too,
-//! and so has a rebuild that ended outside: those count against its retries.
+//! and so has a rebuild that ended outside: those count against its retries. A new replica that cannot be started has used up all
+//! its retries.
 //!
 //! *Invariant.* A replica fails only while the engine has it; a failed one leaves the engine's list, and only when the
 //! engine has let it go may it be used again. So one failure is never counted twice.
 
-use addax_api::engine::Mode;
+use addax_api::engine::{FailureCause, Mode};
+use addax_api::replica::ReplicaFailure;
 use addax_api::volume::VolumeConfig;
 use addax_api::{InstanceState, Replica, Time};
 
-use super::{Pass, state_of};
+use super::{Pass, create, state_of};
+use crate::action::Action;
+use crate::{health, replenish};
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let serving = serving(pass);
     let now = pass.now;
     let names: Vec<String> = pass.replicas.keys().cloned().collect();
     for name in names {
-        let failed = serving && has_failed(pass, config, &name);
-        let Some(replica) = pass.replicas.get_mut(&name) else {
-            continue;
-        };
-        if config.is_in_sync(&name) {
-            mark_healthy(replica, Time(now));
-        } else if failed && replica.spec.failed_at.is_none() {
-            mark_failed(replica, Time(now));
+        let Some(seen) = pass.replicas.get(&name) else { continue };
+        let is_outside = serving && !config.names(&name) && seen.spec.failed_at.is_none();
+        let failure = (is_outside && has_failed(pass, &name)).then(|| cause(pass, seen));
+        let abandoned_at = create::give_up_at(seen).filter(|_| is_outside && replenish::is_new(seen));
+        let Some(replica) = pass.replicas.get_mut(&name) else { continue };
+        match (failure, abandoned_at) {
+            _ if config.is_in_sync(&name) => mark_healthy(replica, Time(now)),
+            (Some(cause), _) => mark_failed(replica, cause, Time(now)),
+            (None, Some(due)) if due > now => pass.actions.push(Action::RequeueAt(due)),
+            (None, Some(_)) => {
+                let (message, out_of_space) =
+                    (health::agent_message(replica).to_owned(), create::has_no_space(replica));
+                mark_failed(replica, ReplicaFailure { message, out_of_space }, Time(now));
+                replica.spec.rebuild_retry_count = replenish::RETRIES_MAX;
+            }
+            (None, None) => {}
         }
     }
+}
+
+/// Why the engine stopped using the replica.
+fn cause(pass: &Pass<'_>, replica: &Replica) -> ReplicaFailure {
+    let mode = pass.mode(replica);
+    let message = mode.map_or(health::agent_message(replica), |mode| &mode.message).to_owned();
+    ReplicaFailure { message, out_of_space: mode.is_some_and(|mode| mode.cause == Some(FailureCause::OutOfSpace)) }
 }
 
 /// Whether the engine is running and its status is therefore worth something.
@@ -36,13 +55,13 @@ pub(crate) fn serving(pass: &Pass<'_>) -> bool {
     status.is_some_and(|status| status.current_state == InstanceState::Running)
 }
 
-fn has_failed(pass: &Pass<'_>, config: &VolumeConfig, name: &str) -> bool {
+/// Whether a replica that the record does not name was given to the engine, and is out of use.
+fn has_failed(pass: &Pass<'_>, name: &str) -> bool {
     let Some(engine) = pass.engine.filter(|engine| engine.spec.replica_addresses.contains_key(name)) else {
         return false;
     };
     let mode = engine.status.as_ref().and_then(|status| status.replica_modes.get(name)).map(|mode| mode.mode);
     match mode {
-        _ if config.names(name) => false,
         Some(mode) => mode == Mode::ERR,
         None => pass.replicas.get(name).is_some_and(|replica| state_of(replica) != InstanceState::Running),
     }
@@ -55,16 +74,18 @@ fn mark_healthy(replica: &mut Replica, now: Time) {
         spec.last_healthy_at = Some(now);
     }
     spec.failed_at = None;
+    spec.last_failure = None;
     spec.rebuild_retry_count = 0;
 }
 
-fn mark_failed(replica: &mut Replica, now: Time) {
+fn mark_failed(replica: &mut Replica, cause: ReplicaFailure, now: Time) {
     let spec = &mut replica.spec;
     // It was not in sync since its last failure, or never: so it was a rebuild that failed.
     let was_rebuilt = spec.last_healthy_at.is_none() || spec.last_failed_at >= spec.last_healthy_at;
     if was_rebuilt {
         spec.rebuild_retry_count = spec.rebuild_retry_count.saturating_add(1);
     }
+    spec.last_failure = Some(cause);
     spec.failed_at = Some(now.clone());
     spec.last_failed_at = Some(now);
 }

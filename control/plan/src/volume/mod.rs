@@ -16,7 +16,8 @@
 //! record of a volume that is made from existing data. `recovery` looks whether the record
 //! is in doubt or being replaced: then nothing else is done. `create` until there is a record; then `members` (which replicas failed, which are used), `attach` (the engine), `replenish` (new copies,
 //! surplus ones); `delete` when asked. `revert` answers requests before and goes on with what it has begun after `attach`.
-//! `expand` makes copies, and then the volume, as large as is wanted; `integrity` has all copies compared. Whatever came of these,
+//! `expand` makes copies, and then the volume, as large as is wanted; `integrity` has all copies compared. `maintenance` attaches a
+//! detached volume that has such work to do, and `report` writes its health and what it waits for. Whatever came of these,
 //! recurring jobs have their turn in the end.
 //!
 //! *Invariants.* The record is initialised here once, when all wanted replicas run and are fresh; afterwards only the
@@ -37,15 +38,15 @@ mod integrity;
 mod members;
 mod process;
 mod recovery;
+mod report;
 mod revert;
 mod trim;
 
 use std::collections::BTreeMap;
 
+use addax_api::engine::{Mode, ReplicaMode};
 use addax_api::setting::Settings;
-use addax_api::volume::{
-    CONDITION_INITIALISED, CONDITION_REDUNDANT, CONDITION_SCHEDULED, Robustness, VolumeConfig, VolumeState,
-};
+use addax_api::volume::{CONDITION_INITIALISED, CONDITION_SCHEDULED, VolumeConfig, VolumeState};
 use addax_api::{
     Engine, InstanceState, LABEL_VOLUME, NAMESPACE, ObjectMeta, Replica, ResourceExt, Volume, VolumeAttachment,
     VolumeAttachmentSpec, VolumeStatus, condition,
@@ -54,14 +55,18 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::action::{Action, Object};
+use crate::health::{self, Fault};
 use crate::observed::{Observed, Tabled};
-use crate::{balance, offline, recurring, replenish, write};
+use crate::scheduler::MAKE_SPACE;
+use crate::{balance, maintenance, rebuild_failures, recurring, replenish, write};
 
-pub(crate) use attach::address_of;
+pub(crate) use attach::{address_of, can_leave};
 pub(crate) use create::give_up_at;
+pub(crate) use expand::needs_engine as expansion_needs_engine;
 pub(crate) use members::serving;
 pub(crate) use process::wants_own_process;
 pub(crate) use recovery::{held, is_purging};
+pub use report::{attachment_obstacle, removal_obstacle};
 pub(crate) use revert::is_reverting_to;
 
 /// What is to be done for a volume now.
@@ -136,6 +141,7 @@ impl<'a> Pass<'a> {
             Some(config) => {
                 self.set_condition(CONDITION_INITIALISED, true, "Recorded", "");
                 members::step(self, &config);
+                rebuild_failures::record(self, &config);
                 attach::step(self, &config);
                 hosts::judge(self);
                 process::step(self);
@@ -143,12 +149,13 @@ impl<'a> Pass<'a> {
                 revert::go_on(self, &config);
                 expand::step(self, &config);
                 integrity::step(self, &config);
-                self.judge(&config);
+                report::health(self, &config);
                 if !self.old.is_deleting() {
                     replenish::step(self, &config);
                 }
                 balance::judge(self, &config);
-                offline::step(self, &config);
+                maintenance::step(self, &config);
+                report::progress(self, &config);
             }
         }
     }
@@ -182,37 +189,46 @@ impl<'a> Pass<'a> {
         self.actions.push(Action::Create(Box::new(Object::VolumeAttachment(object))));
     }
 
-    /// Robustness by the record, and by whether anybody can serve it.
-    fn judge(&mut self, config: &VolumeConfig) {
-        let wanted = self.new.spec.number_of_replicas as usize;
-        let in_sync = config.in_sync.len();
-        let usable = config.in_sync.iter().filter(|name| self.is_usable(name)).count();
-        let engine = self.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.current_state);
-        let serving = engine == Some(InstanceState::Running);
-        let robustness = if engine == Some(InstanceState::Unknown) {
-            Robustness::Unknown
-        } else if !serving && usable == 0 {
-            Robustness::Faulted
-        } else if in_sync < wanted {
-            Robustness::Degraded
-        } else {
-            Robustness::Healthy
-        };
-        self.status().robustness = robustness;
-        let message = format!("{in_sync} of {wanted} copies in sync");
-        let reason = if in_sync < wanted { "Degraded" } else { "Complete" };
-        self.set_condition(CONDITION_REDUNDANT, in_sync >= wanted, reason, &message);
-    }
-
     /// Whether the copy was set aside: it is neither used nor removed.
     pub(crate) fn is_discarded(&self, replica: &str) -> bool {
         self.new.status.as_ref().is_some_and(|status| status.is_discarded(replica))
     }
 
-    /// Whether an engine could use the replica now, or soon.
-    fn is_usable(&self, replica: &str) -> bool {
-        let state = self.replicas.get(replica).map(state_of);
-        matches!(state, Some(InstanceState::Running | InstanceState::Starting))
+    /// The drafts of the in-sync replicas.
+    pub(crate) fn in_sync<'p>(&'p self, config: &VolumeConfig) -> impl Iterator<Item = &'p Replica> {
+        config.in_sync.iter().filter_map(|name| self.replicas.get(name))
+    }
+
+    /// What is wrong with the replica, by its node, its disk and its own status.
+    pub(crate) fn fault<'p>(&'p self, replica: &'p Replica) -> Option<Fault<'p>> {
+        health::fault(self.observed, replica, self.now)
+    }
+
+    /// The running engine's view of the replica.
+    fn mode(&self, replica: &Replica) -> Option<&'a ReplicaMode> {
+        self.engine.filter(|_| serving(self))?.status.as_ref()?.replica_modes.get(replica.metadata.name.as_ref()?)
+    }
+
+    /// Whether an engine can read the replica. A data plane keeps serving while its manager or its agent is down.
+    pub(crate) fn is_readable(&self, replica: &Replica) -> bool {
+        self.mode(replica).is_some_and(|mode| mode.mode == Mode::RW)
+            || self.fault(replica).is_none_or(|fault| fault.is_readable())
+    }
+
+    /// Whether the replica can still be read although its disk has failed.
+    pub(crate) fn is_at_risk(&self, replica: &Replica) -> bool {
+        health::disk_failure(self.observed, replica).is_some() && self.is_readable(replica)
+    }
+
+    /// Whether the replica is readable, on a working disk, and connected to the engine if there is one.
+    fn is_healthy(&self, replica: &Replica) -> bool {
+        let is_disconnected = self.mode(replica).is_some_and(|mode| mode.mode == Mode::LOST);
+        self.is_readable(replica) && !self.is_at_risk(replica) && !is_disconnected
+    }
+
+    /// The number of healthy in-sync replicas.
+    pub(crate) fn healthy(&self, config: &VolumeConfig) -> usize {
+        self.in_sync(config).filter(|replica| self.is_healthy(replica)).count()
     }
 
     pub(crate) fn status(&mut self) -> &mut VolumeStatus {
@@ -232,16 +248,20 @@ impl<'a> Pass<'a> {
         condition::set(&mut self.status().conditions, type_, holds, reason, message, now);
     }
 
+    /// The condition as the draft has it.
+    fn condition(&self, type_: &str) -> Option<&addax_api::Condition> {
+        condition::get(&self.new.status.as_ref()?.conditions, type_)
+    }
+
     /// Since when the condition has been as the draft has it.
     pub(crate) fn since(&self, type_: &str) -> Timestamp {
-        let conditions = self.new.status.as_ref().map_or(&[][..], |status| &status.conditions);
-        condition::get(conditions, type_).map_or(self.now, |condition| condition.last_transition_time.0)
+        self.condition(type_).map_or(self.now, |condition| condition.last_transition_time.0)
     }
 
     pub(crate) fn scheduled(&mut self, outcome: Result<(), String>) {
         match outcome {
             Ok(()) => self.set_condition(CONDITION_SCHEDULED, true, "Scheduled", ""),
-            Err(why) => self.set_condition(CONDITION_SCHEDULED, false, "NoPlace", &why),
+            Err(why) => self.set_condition(CONDITION_SCHEDULED, false, "NoPlace", &format!("{why}; {MAKE_SPACE}")),
         }
     }
 

@@ -37,7 +37,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
 fn change(pass: &mut Pass<'_>) -> Option<(&'static str, String)> {
     if let Some(why) = lacks_image(pass) {
         pass.actions.push(Action::RequeueAt(write::after(pass.now, 2)));
-        return Some(("NoImage", why));
+        return Some(("NoImage", format!("{why}; `addax engine-image ls` lists the images")));
     }
     let (image, engine) = (&pass.old.spec.engine_image, pass.engine_new.as_mut()?);
     if engine.spec.isolated && engine.spec.node_id == pass.old.spec.node_id {

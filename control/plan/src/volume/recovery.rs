@@ -19,7 +19,9 @@
 //! tried again, and the hold says why it did not succeed.
 
 use addax_api::recovery::{self as api, RecoveryAccount, RecoveryAction, RecoveryOutcome, RecoveryRequest};
-use addax_api::volume::{CONDITION_INITIALISED, CONDITION_RECOVERY_HOLD, Robustness, VolumeState, VolumeStatus};
+use addax_api::volume::{
+    CONDITION_ENGINE_READY, CONDITION_INITIALISED, CONDITION_RECOVERY_HOLD, Robustness, VolumeState, VolumeStatus,
+};
 use addax_api::{Replica, ReplicaAddress, Time, Volume, condition};
 
 use super::{Pass, attach};
@@ -108,6 +110,10 @@ fn judge(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
     if let Err(why) = check_confirmed(pass, request).and_then(|()| check(pass, request)) {
         return Verdict::Refuse(why);
     }
+    if pass.engine.is_some() {
+        // A maintenance engine, which the hold closes.
+        return Verdict::Wait;
+    }
     if let Some(failure) = failure(pass, &request.id) {
         return Verdict::Refuse(failure.message.clone());
     }
@@ -151,7 +157,7 @@ fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     if known.is_empty() {
         return Err("no copy of the volume is known: there is nothing to recover from".to_owned());
     }
-    match pass.engine {
+    match pass.engine.filter(|engine| !engine.spec.maintenance) {
         Some(engine) => {
             let node = &engine.spec.node_id;
             Err(format!("the volume is attached to node {node}, or on its way there or back: detach it first"))
@@ -262,6 +268,9 @@ fn begin_purge(pass: &mut Pass<'_>, request: &RecoveryRequest) {
 
 /// Removes the copies that a note of before lets go, and forgets those that are gone.
 fn purge(pass: &mut Pass<'_>) {
+    let lost: Vec<String> =
+        pass.replicas.iter().filter(|(_, replica)| replica.spec.confirm_loss).map(|(name, _)| name.clone()).collect();
+    pass.status().discarded.iter_mut().for_each(|aside| aside.purging |= lost.contains(&aside.replica));
     let going: Vec<String> =
         pass.status().discarded.iter().filter(|aside| aside.purging).map(|aside| aside.replica.clone()).collect();
     for name in going {
@@ -359,9 +368,9 @@ fn show(pass: &mut Pass<'_>, hold: Option<&Hold>) {
         Hold::Old => ("RecordOld", format!("a copy knows more than the record: {compared}")),
     };
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
+    pass.status().robustness = Robustness::Unknown;
     if matches!(hold, Hold::Missing(_)) {
         pass.set_condition(CONDITION_INITIALISED, false, reason, &message);
-        pass.status().robustness = Robustness::Unknown;
     }
 }
 
@@ -380,6 +389,9 @@ fn hold_still(pass: &mut Pass<'_>) {
     let (recorded, wanted) = (pass.config().is_some(), !pass.new.spec.node_id.is_empty());
     let status = pass.status();
     status.endpoint = None;
+    // A recovery may change the volume's data, and may fix what kept its engine from opening it.
+    status.idle_after_epoch = None;
+    condition::remove(&mut status.conditions, CONDITION_ENGINE_READY);
     (status.consistency, status.consistency_reason) = (None, None);
     status.current_node_id = String::new();
     status.state = match (recorded, wanted) {

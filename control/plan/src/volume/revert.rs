@@ -133,9 +133,7 @@ fn no_host(pass: &Pass<'_>) -> Result<(), String> {
     let tickets = attachment.map(|attachment| attachment.spec.tickets.clone()).unwrap_or_default();
     let mut hosts: Vec<&str> = Vec::new();
     let mut names: Vec<&str> = Vec::new();
-    for (name, ticket) in
-        tickets.iter().filter(|(name, ticket)| *name != TICKET && ticket.type_ != TicketType::OfflineRebuild)
-    {
+    for (name, ticket) in tickets.iter().filter(|(_, ticket)| ticket.type_.is_for_hosts()) {
         names.push(name);
         hosts.extend(pass.old.spec.frontend.is_local().then_some(LOCAL_HOST));
         hosts.extend(ticket.parameters.allowed_hosts.iter().map(String::as_str));
@@ -209,7 +207,7 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     let hosts = status.map(|status| status.allowed_hosts.join(", ")).unwrap_or_default();
     if !open || !hosts.is_empty() {
         revert.message = match hosts.as_str() {
-            "" => "the volume is being opened for it".to_owned(),
+            "" => super::attachment_obstacle(&pass.new).unwrap_or("the volume is being opened for it").to_owned(),
             hosts => format!("the hosts {hosts} are being detached"),
         };
         return None;

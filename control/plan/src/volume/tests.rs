@@ -1,6 +1,6 @@
 use addax_api::Time;
 use addax_api::engine::Mode;
-use addax_api::volume::CONDITION_DELETION_BLOCKED;
+use addax_api::volume::{CONDITION_DELETION_BLOCKED, Robustness};
 use addax_api::volume_attachment::TicketType;
 
 use super::*;
@@ -438,7 +438,7 @@ fn a_deletion_waits_while_the_volume_is_attached() {
     assert_eq!(status(&after).state, VolumeState::Attached);
     assert_eq!(
         message(&after, CONDITION_DELETION_BLOCKED),
-        "the volume is attached to node n1 for ticket cli: detach it first"
+        "the volume is attached to node n1 for ticket cli; to detach it first, run `addax volume detach v`"
     );
     assert_eq!(step(after, 1).0, []);
 }

@@ -50,24 +50,15 @@ fn rule_20_a_volume_grows_attached_or_not_and_with_whoever_returns() {
     let mut world = world_with_volume();
     world.want_size(2 * GIB);
     world.settle();
-    // Its copies have the room; only an engine changes the record.
-    assert!(world.sizes.values().all(|size| *size == 2 * GIB));
-    assert_eq!(world.status("v").config.unwrap().size, 1 << 20);
-    world.want("v", Some("n1"));
-    world.settle();
-    assert_eq!(world.status("v").config.unwrap().size, 2 * GIB);
-    // One that is away for a while keeps the volume as it is, and is not lost for it.
+    assert_eq!((world.status("v").state, world.status("v").config.unwrap().size), (VolumeState::Detached, 2 * GIB));
+    world.attach("v", "n1");
+    // A replica that is unavailable does not delay the expansion, and grows when it returns.
     let away = NODES.into_iter().find(|node| *node != "n1" && !world.data[*node].is_empty()).unwrap();
     world.power_off(away);
-    for _ in 0..20 {
-        world.tick();
-    }
+    world.ticks(20);
     world.want_size(5 * GIB);
-    for _ in 0..5 {
-        world.tick();
-    }
-    let held = condition::get(&world.status("v").conditions, CONDITION_EXPANDED).cloned().unwrap();
-    assert_eq!(held.reason, "Waiting", "{held:?}");
+    world.ticks(5);
+    assert_eq!(world.status("v").config.unwrap().size, 5 * GIB);
     world.power_on(away);
     world.settle();
     assert_eq!(world.status("v").config.unwrap().size, 5 * GIB);

@@ -60,7 +60,7 @@ impl World {
         nodes
     }
 
-    fn attach(&mut self, volume: &str, node: &str) {
+    pub(super) fn attach(&mut self, volume: &str, node: &str) {
         self.want(volume, Some(node));
         self.settle();
     }
@@ -76,7 +76,7 @@ impl World {
     }
 
     /// What is seen after each of the next ticks, without repetitions.
-    fn watch<T: Ord>(&mut self, look: impl Fn(&Self) -> T) -> BTreeSet<T> {
+    pub(super) fn watch<T: Ord>(&mut self, look: impl Fn(&Self) -> T) -> BTreeSet<T> {
         let mut seen = BTreeSet::new();
         for _ in 0..50 {
             self.tick();
@@ -86,7 +86,7 @@ impl World {
     }
 }
 
-fn plain() -> World {
+pub(super) fn plain() -> World {
     World::zoned([""; 4])
 }
 

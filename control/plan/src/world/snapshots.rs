@@ -60,8 +60,9 @@ impl World {
     /// The agent tells what a replica has.
     pub(super) fn tell_snapshots(&mut self, node: &str, replica: &str) {
         let names = self.snapshots.on.get(replica).cloned().unwrap_or_default();
+        let sizes = names.iter().map(|name| (name.clone(), self.space.of_snapshot(replica, name).max(1))).collect();
         if let Some(view) = self.agent(node).replicas.get_mut(replica) {
-            view.snapshots = Some(names.into_iter().map(|name| (name, 1)).collect());
+            view.snapshots = Some(sizes);
         }
         let copied =
             self.snapshots.copied.iter().filter(|(of, _)| of == replica).map(|(_, uuid)| uuid.clone()).collect();
@@ -94,6 +95,7 @@ impl World {
             return Ok(());
         }
         assert!(base.is_empty() || self.snapshots.has(replica, base), "{replica} does not have the base {base}");
+        self.reserve_copy(node, replica, snapshot)?;
         self.snapshots.on.entry(replica.clone()).or_default().insert(snapshot.clone());
         self.snapshots.copied.insert((replica.clone(), snapshot.clone()));
         self.tell_snapshots(node, replica);
@@ -126,6 +128,7 @@ impl World {
             reached.iter().for_each(|member| self.put_snapshot(member, uuid));
             return Err(NO_SNAPSHOT);
         }
+        self.reserve_snapshot(&members, uuid)?;
         members.iter().for_each(|member| self.put_snapshot(member, uuid));
         self.swap(volume, |config| {
             config.snapshots.version += 1;
@@ -180,6 +183,7 @@ impl World {
 
     pub(super) fn delete_snapshot(&mut self, node: &str, replica: &str, uuid: &str) {
         self.check_deletion(replica, uuid);
+        self.space.forget_snapshot(replica, uuid);
         if let Some(names) = self.snapshots.on.get_mut(replica) {
             names.remove(uuid);
         }
@@ -221,16 +225,14 @@ impl World {
     }
 }
 
-fn ready(world: &World, name: &str) -> bool {
+pub(super) fn ready(world: &World, name: &str) -> bool {
     world.truth.snapshots.get(name).unwrap().status.as_ref().is_some_and(|status| status.ready)
 }
 
 #[test]
-fn snapshots_are_taken_one_after_the_other_once_the_volume_is_attached_and_go_with_all_that_they_left() {
+fn snapshots_are_taken_one_after_the_other_and_go_with_all_that_they_left() {
     let mut world = world_with_volume();
     (0..3).for_each(|_| world.want_snapshot());
-    world.settle();
-    assert!(["s1", "s2", "s3"].iter().all(|name| !ready(&world, name)));
     world.snapshots.fates = [Fate::Refused, Fate::Unheard, Fate::Nothing].into();
     world.want("v", Some("n1"));
     world.settle();

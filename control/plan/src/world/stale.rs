@@ -26,7 +26,9 @@ impl World {
                 {
                     break;
                 }
-                self.carry_out(&action);
+                if !self.carry_out(&action) {
+                    break;
+                }
             }
         }
         self.check();

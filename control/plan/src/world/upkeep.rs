@@ -117,7 +117,7 @@ fn a_volume_gets_its_own_process_when_it_is_attached_and_its_image_at_once() {
     world.want("v", Some("n2"));
     for (image, runs, says) in [
         ("new", "new", ""),
-        ("none", "new", "NoImage: there is no engine image none"),
+        ("none", "new", "NoImage: there is no engine image none; `addax engine-image ls` lists the images"),
         ("broken", "", "Failed: it does not start"),
     ] {
         world.edit_volume("v", |spec| spec.engine_image = image.to_owned());

@@ -647,6 +647,8 @@ mod tests {
             erase: erase.to_owned(),
             uuid: None,
             device: String::new(),
+            reserved: 0,
+            over_provisioning: None,
         };
         let forming = forming.map(|device| Forming { lvstore: "mine".to_owned(), device: device.to_owned() });
         DiskRecord { wish, identity: None, forming }

@@ -26,6 +26,7 @@
 
 mod attach;
 mod health;
+mod ledger;
 mod owner;
 mod probe;
 mod space;
@@ -48,6 +49,7 @@ use crate::machine::Machine;
 use crate::state::slots::SlotsError;
 use crate::state::{DiskRecord, DiskStore, DiskWish, Place};
 use crate::supervise::{Plane, PlaneStatus};
+pub use ledger::{Claim, Grant, Ledger};
 use owner::{Command, Owner};
 pub use space::{FileSystem, Unmanaged, Usage};
 
@@ -187,6 +189,7 @@ struct Entry {
     look: Arc<Notify>,
     usage: watch::Sender<Arc<Usage>>,
     replicas: BTreeSet<String>,
+    ledger: Ledger,
     removing: bool,
 }
 
@@ -199,6 +202,7 @@ impl Default for Entry {
             look: Arc::default(),
             usage: watch::Sender::default(),
             replicas: BTreeSet::new(),
+            ledger: Ledger::default(),
             removing: false,
         }
     }
@@ -279,6 +283,10 @@ impl Table {
         }
     }
 
+    fn ledger(&self, disk: &str) -> Ledger {
+        self.lock().entry(disk.to_owned()).or_default().ledger.clone()
+    }
+
     fn is_declared(&self, disk: &str) -> bool {
         self.lock().get(disk).is_some_and(|entry| entry.commands.is_some())
     }
@@ -337,6 +345,11 @@ impl Disks {
         self.table.lock().entry(disk.to_owned()).or_default().usage.subscribe()
     }
 
+    /// The reservations of a disk.
+    pub fn ledger(&self, disk: &str) -> Ledger {
+        self.table.ledger(disk)
+    }
+
     /// Counts a replica as one of the disk's: from now on the disk cannot be removed, and the lvol is not unmanaged.
     ///
     /// # Errors
@@ -356,6 +369,7 @@ impl Disks {
     pub fn unregister(&self, disk: &str, replica: &str) {
         if let Some(entry) = self.table.lock().get_mut(disk) {
             entry.replicas.remove(replica);
+            entry.ledger.forget(replica);
         }
     }
 
@@ -493,6 +507,8 @@ fn parse(request: pb::PutDiskRequest) -> Result<DiskWish, AgentError> {
         erase: request.erase,
         uuid,
         device: request.device,
+        reserved: request.reserved_bytes,
+        over_provisioning: request.over_provisioning_percent,
     })
 }
 

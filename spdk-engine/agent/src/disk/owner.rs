@@ -35,7 +35,9 @@ use super::{Away, DiskContext, DiskState, ReadyDisk, Records, Table, Unmanaged, 
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::rpc::{Lvol, Lvstore, RpcError};
-use crate::state::{BLOCK_SIZE, DiskIdentity, DiskRecord, DiskWish, Forming, Place, lvol_prefixes, meta_lvol_name};
+use crate::state::{
+    BLOCK_SIZE, DiskIdentity, DiskRecord, DiskWish, Forming, Place, is_part_lvol, lvol_prefixes, meta_lvol_name,
+};
 use crate::supervise::Plane;
 
 /// How often a disk that is away is looked for.
@@ -613,6 +615,8 @@ impl Owner {
         let bytes = |clusters: u64| clusters.saturating_mul(store.cluster_size);
         let names = OwnNames::of(&replicas);
         let (own, others): (Vec<Lvol>, Vec<Lvol>) = lvols.into_iter().partition(|lvol| names.have(&lvol.name));
+        let is_snapshot = |lvol: &&Lvol| lvol.is_snapshot || is_part_lvol(&lvol.name);
+        let snapshots = own.iter().filter(is_snapshot).map(|lvol| bytes(lvol.num_allocated_clusters)).sum();
         let allocated: BTreeMap<String, u64> =
             own.into_iter().map(|lvol| (lvol.name, bytes(lvol.num_allocated_clusters))).collect();
         let sizes = if others.is_empty() { BTreeMap::new() } else { client.bdev_sizes().await? };
@@ -626,7 +630,7 @@ impl Owner {
         });
         let (size, used) = (bytes(store.total_data_clusters), used_bytes(&store));
         let file_system = if used == self.usage.used { self.settled_file_system() } else { self.file_system };
-        Ok(Usage { size, used, file_system, allocated, unmanaged: unmanaged.collect() })
+        Ok(Usage { size, used, file_system, allocated, snapshots, unmanaged: unmanaged.collect() })
     }
 
     fn settled_file_system(&self) -> Option<FileSystem> {
@@ -663,6 +667,7 @@ impl Owner {
             }
         }
         tell::usage(&mut disk, &self.usage);
+        self.table.ledger(self.name()).configure(&self.context.node, &disk, &self.usage);
         self.context.hub.set(Key::Disk(self.name().to_owned()), Object::Disk(disk));
     }
 }

@@ -22,6 +22,8 @@ pub struct Usage {
     pub file_system: Option<FileSystem>,
     /// Clusters of each lvol that belongs to a replica, by the lvol's name.
     pub allocated: BTreeMap<String, u64>,
+    /// Clusters of the replicas' snapshots, including partial copies.
+    pub snapshots: u64,
     /// Lvols that belong to no replica of this node.
     pub unmanaged: Vec<Unmanaged>,
 }

@@ -16,6 +16,8 @@ pub(super) fn wish(wish: &DiskWish) -> pb::PutDiskRequest {
         erase: wish.erase.clone(),
         uuid: wish.uuid.map(|uuid| uuid.to_string()).unwrap_or_default(),
         device: wish.device.clone(),
+        reserved_bytes: wish.reserved,
+        over_provisioning_percent: wish.over_provisioning,
         ..pb::PutDiskRequest::default()
     };
     match &wish.place {
@@ -47,6 +49,7 @@ pub(super) fn usage(disk: &mut pb::Disk, usage: &Usage) {
         usage.file_system.map(|space| pb::FileSystem { size_bytes: space.size, available_bytes: space.available });
     let may_take = |lvol: &super::Unmanaged| if lvol.is_snapshot { lvol.allocated } else { lvol.size };
     disk.unmanaged_bytes = usage.unmanaged.iter().map(may_take).sum();
+    disk.snapshot_bytes = usage.snapshots;
     disk.unmanaged_count = u32::try_from(usage.unmanaged.len()).unwrap_or(u32::MAX);
     let lvol = |lvol: &super::Unmanaged| pb::Lvol {
         name: lvol.name.clone(),

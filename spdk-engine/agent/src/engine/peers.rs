@@ -220,6 +220,7 @@ fn called<T>(
             Err(match status.code() {
                 Code::AlreadyExists => AgentError::Exists(text),
                 Code::Aborted => AgentError::Superseded(text),
+                Code::ResourceExhausted => AgentError::NoSpace(text),
                 _ => AgentError::Unavailable(text),
             })
         }

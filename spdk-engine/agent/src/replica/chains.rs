@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::copies::{Copier, Copy, CopyRequest, PAUSE};
 use super::owner::Owner;
-use crate::disk::{CLUSTER_BYTES, ReadyDisk};
+use crate::disk::{CLUSTER_BYTES, Claim, ReadyDisk};
 use crate::error::AgentError;
 use crate::state::{
     Part, ReplicaRecord, head_of_lvol, part_lvol_name, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol,
@@ -84,7 +84,8 @@ impl Owner {
         let request = CopyRequest { base: part.base, ..request };
         let (replica, address) = (self.name.clone(), self.data_address());
         tracing::info!(replica, %snapshot, base = ?part.base, from = part.done, "copying a snapshot");
-        let copy = Copy { replica, disk, lvol: part.lvol, address, request, done: part.done };
+        let ledger = (!is_data).then(|| self.ledger());
+        let copy = Copy { replica, disk, ledger, lvol: part.lvol, address, request, done: part.done };
         self.copying = Some(copy.start(copier));
         // From now on there is something to delete.
         self.list_anew().await;
@@ -235,7 +236,20 @@ impl Owner {
     pub(super) async fn put_over(&mut self) {
         let (Some(next), Ok(disk)) = (self.over.first().cloned(), self.require_disk()) else { return };
         let (lvol, snapshot) = (disk.lvol_alias(&next.lvol), disk.lvol_alias(&next.snapshot));
-        match disk.plane.client.addax_lvol_rebase(&lvol, &snapshot, REBASE_CLUSTERS).await {
+        if self.copy_failed.as_ref().is_some_and(|(at, _)| at.elapsed() < PAUSE) {
+            return;
+        }
+        // A head has its space reserved; a snapshot grows by the clusters that are copied into it.
+        let cluster = disk.cluster_bytes.max(1);
+        let grant = match snapshot_of_lvol(&self.name, &next.lvol) {
+            None => None,
+            Some(_) => match self.ledger().admit(&disk, Claim::Copy(REBASE_CLUSTERS * cluster)).await {
+                Ok(grant) => Some(grant),
+                Err(error) => return self.copy_failed = Some((Instant::now(), error.to_string())),
+            },
+        };
+        let clusters = grant.as_ref().map_or(REBASE_CLUSTERS, |grant| grant.bytes() / cluster);
+        match disk.plane.client.addax_lvol_rebase(&lvol, &snapshot, clusters).await {
             Ok(left) if left > 0 => return,
             Ok(_) => tracing::info!(replica = %self.name, lvol, over = snapshot, "in its place"),
             Err(error) if error.is_busy() => return,

@@ -10,7 +10,8 @@
 //!   limit on rebuilds.
 //! - A source keeps nothing between two parts: it connects for each, and lets go.
 //!
-//! - The disk keeps room for what hosts write: below [`FREE_PERCENT`] nothing is copied.
+//! - The disk keeps room for what hosts write: below [`FREE_PERCENT`] nothing is copied. Each part is admitted by the
+//!   disk's [`Ledger`].
 //!
 //! *When things fail.* The next holder is asked. When none could do it, that is told after [`PAUSE`].
 
@@ -26,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use super::export::serial;
-use crate::disk::ReadyDisk;
+use crate::disk::{Claim, Grant, Ledger, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::AgentError;
 use crate::keys::Keys;
@@ -139,6 +140,8 @@ pub(super) async fn news(copying: &mut Option<Copying>) {
 pub(super) struct Copy {
     pub(super) replica: String,
     pub(super) disk: Arc<ReadyDisk>,
+    /// `None` if the copy goes into the replica's head, whose space is reserved already.
+    pub(super) ledger: Option<Ledger>,
     pub(super) lvol: Uuid,
     pub(super) address: SocketAddr,
     pub(super) request: CopyRequest,
@@ -220,6 +223,10 @@ impl Copy {
         let mut most = PART_MIN;
         loop {
             self.require_room().await?;
+            let grant = match &self.ledger {
+                Some(ledger) => Some(ledger.admit(&self.disk, Claim::Copy(most)).await?),
+                None => None,
+            };
             let request = PartRequest {
                 snapshot: self.request.snapshot,
                 base: self.request.base,
@@ -228,12 +235,13 @@ impl Copy {
                 host: host.to_owned(),
                 keys: keys.clone(),
                 first: self.done,
-                most,
+                most: grant.as_ref().map_or(most, Grant::bytes),
             };
             let began = Instant::now();
             let asked = timeout(PART_DEADLINE + PART_SLACK, peers.send_snapshot(holder, request));
             let late = || AgentError::Unavailable("no answer in time".to_owned());
             let sent = asked.await.map_err(|_| late())??;
+            drop(grant);
             let took = began.elapsed();
             if sent.next_byte <= self.done && sent.next_byte < sent.size_bytes {
                 return Err(AgentError::Internal(format!("no progress at byte {}", self.done)));

@@ -12,6 +12,7 @@
 //! disk is away nothing is done: whoever asked sees the size that it has, and asks again.
 
 use super::owner::Owner;
+use crate::disk::Claim;
 use crate::error::AgentError;
 use crate::state::{MetaArea, ReplicaRecord};
 
@@ -23,6 +24,7 @@ impl Owner {
         }
         let disk = self.require_disk()?;
         let served = self.data_lvol(&record)?;
+        let _reserved = self.ledger().admit(&disk, Claim::Size(&self.name, size)).await?;
         if let Some(meta) = record.meta_lvol() {
             let bytes = MetaArea::bytes_for(size).map_err(|error| AgentError::Internal(error.to_string()))?;
             self.fit(&disk, meta, bytes).await?;

@@ -39,7 +39,7 @@ use super::heads::{TIDY, promoted_to};
 use super::permit::{Permit, read_superblock};
 use super::snapshots::Listing;
 use super::{HeadRequest, Promotion, ReplicaContext, ReplicaWish, SnapshotRequest, export, foreign, host_nqn};
-use crate::disk::{Away, CLUSTER_BYTES, DiskState, Disks, ReadyDisk, Usage};
+use crate::disk::{Away, CLUSTER_BYTES, Claim, DiskState, Disks, Ledger, ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::hub::Key;
 use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, meta_lvol_name};
@@ -354,6 +354,10 @@ impl Owner {
         if let Some(source) = &source {
             self.check_source(&disk, source).await?;
         }
+        // An lvol that is adopted already counts against the limit, as an unmanaged lvol.
+        if adopt_lvol.is_empty() {
+            let _reserved = self.ledger().admit(&disk, Claim::Size(&self.name, size)).await?;
+        }
         let created = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let record = ReplicaRecord {
             replica: self.name.clone(),
@@ -551,6 +555,11 @@ impl Owner {
     /// What its lvols take has changed.
     pub(super) fn look_at_disk(&self) {
         self.disks.look(&self.disk);
+    }
+
+    /// The reservations of the replica's disk.
+    pub(super) fn ledger(&self) -> Ledger {
+        self.disks.ledger(&self.disk)
     }
 
     /// Where the data plane listens.
@@ -765,6 +774,9 @@ impl Owner {
     // --- telling ---
 
     pub(super) fn tell(&self) {
+        if let Some(record) = self.record.as_ref().filter(|record| !record.deleted) {
+            self.ledger().record(&self.name, record.data_name(), record.size);
+        }
         // A name that was asked for but never made is nothing to tell of.
         if self.record.is_some() && !self.is_deleted() {
             self.context.hub.set(Key::Replica(self.name.clone()), Object::Replica(self.describe()));

@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::SnapshotRequest;
 use super::owner::Owner;
-use crate::disk::{CLUSTER_BYTES, ReadyDisk};
+use crate::disk::{CLUSTER_BYTES, Claim, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
 use crate::state::{ReplicaRecord, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
@@ -69,6 +69,7 @@ impl Owner {
             return Err(AgentError::Exists(there()));
         }
         let name = snapshot_lvol_name(&self.name, &request.snapshot);
+        let _grant = self.ledger().admit(&disk, Claim::Snapshot(&self.name)).await?;
         let taken = disk.plane.client.bdev_lvol_snapshot(&lvol.to_string(), &name).await;
         let uuid =
             taken.map_err(|error| if error.is_there_already() { AgentError::Exists(there()) } else { error.into() })?;

@@ -16,6 +16,7 @@ mod clones;
 mod copies;
 mod grow;
 mod restore;
+mod space;
 
 struct Node {
     plane: FakePlane,

@@ -11,6 +11,7 @@ pub(super) fn to_status(error: &AgentError) -> Status {
         AgentError::NotFound { .. } => Code::NotFound,
         AgentError::Exists(_) => Code::AlreadyExists,
         AgentError::Forbidden(_) => Code::FailedPrecondition,
+        AgentError::NoSpace(_) => Code::ResourceExhausted,
         AgentError::Unavailable(_) => Code::Unavailable,
         AgentError::Superseded(_) => Code::Aborted,
         AgentError::Damaged(_) => Code::DataLoss,

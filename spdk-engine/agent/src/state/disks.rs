@@ -65,6 +65,12 @@ pub struct DiskWish {
     /// Identity that the device must have; empty: the one recorded.
     #[serde(default)]
     pub device: String,
+    /// Bytes that are set aside for others.
+    #[serde(default)]
+    pub reserved: u64,
+    /// Percentage of the remaining capacity that replicas and snapshots may reserve; `None` for no limit.
+    #[serde(default)]
+    pub over_provisioning: Option<u32>,
 }
 
 /// What a disk was found to be.
@@ -133,6 +139,8 @@ mod tests {
                 erase: String::new(),
                 uuid: None,
                 device: String::new(),
+                reserved: 0,
+                over_provisioning: None,
             },
             identity: (n == 1).then(|| DiskIdentity { lvstore: Uuid::new_v4(), device: "serial".to_owned() }),
             forming: (n == 2).then(|| Forming { lvstore: "addax-1".to_owned(), device: "serial".to_owned() }),

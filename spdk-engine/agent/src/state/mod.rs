@@ -105,6 +105,12 @@ pub fn part_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
     lvol.strip_prefix(&lvol_prefix(replica, PART_INFIX))?.parse().ok()
 }
 
+/// Whether an lvol of a replica is one into which a snapshot is copied.
+#[must_use]
+pub fn is_part_lvol(lvol: &str) -> bool {
+    lvol.rsplit_once(PART_INFIX).is_some_and(|(_, id)| id.parse::<Uuid>().is_ok())
+}
+
 /// The snapshot that an lvol of a replica is, if it is one.
 #[must_use]
 pub fn snapshot_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {

@@ -228,14 +228,15 @@ fn what_cannot_be_now_waits_with_a_reason() {
         let ticket = api.get(&attachment)["status"]["tickets"]["other"].take();
         ticket["message"].as_str().map(str::to_owned)
     });
-    assert_eq!(told, "the volume is attached to node node-1 for ticket cli: that one must go first");
+    let advice = "attached to node node-1 for ticket cli; to detach it first, run `addax volume detach data`";
+    assert_eq!(told, format!("the volume is {advice}"));
     api.patch(&attachment, &json!({ "spec": { "tickets": { "other": null } } }));
 
     // Deleted while attached: it goes on serving until it is detached.
     api.delete(&format!("{volumes}/{VOLUME}"));
     let blocked = cluster.wait(VOLUME, "told of", |v| condition(v, "DeletionBlocked")["status"] == "True").unwrap();
     let message = condition(&blocked, "DeletionBlocked")["message"].to_string();
-    assert!(message.contains("attached to node node-1 for ticket cli: detach it first"), "{message}");
+    assert!(message.contains(advice), "{message}");
     assert_eq!(blocked["status"]["state"], "attached");
     assert_refused(&cluster, &["volume", "attach", VOLUME, "--node", "node-1"], "volume data is being removed");
     assert!(load.is_running(), "the load has ended");

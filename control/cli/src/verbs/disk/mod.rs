@@ -12,10 +12,9 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::Duration;
 
-use addax_api::node::{
-    CONDITION_READY, CONDITION_SCHEDULABLE, DISK_FOUND, DISK_REMOVING, DiskSpec, DiskStatus, DiskType, RemoteNamespace,
-};
-use addax_api::{Condition, ConditionStatus, Node, Replica, condition, name};
+use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType, RemoteNamespace};
+use addax_api::replica::CONDITION_DELETION_BLOCKED;
+use addax_api::{Node, Replica, condition, name};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use kube::api::{ListParams, Patch, PatchParams};
@@ -23,7 +22,8 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{api, api_error, progress, wait_until};
+use super::removal::{Confirmation, Removal};
+use super::{api, api_error, because, explained, progress, wait_until};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
@@ -122,11 +122,19 @@ pub enum DiskVerb {
         #[arg(long, default_value_t = 600)]
         timeout: u64,
     },
-    /// Forget a disk. Refused while replicas are on it; what else it holds stays.
-    #[command(alias = "rm", after_help = "Example: addax disk remove node-1 ssd")]
+    /// Forget a disk. Fails while replicas are on it, unless --force is given; its other contents stay.
+    #[command(
+        alias = "rm",
+        after_help = "Example: addax disk remove node-1 ssd\n         addax disk remove node-1 broken --force"
+    )]
     Remove {
         #[command(flatten)]
         disk: DiskName,
+        /// Delete the replicas on the disk without moving them first. Lists the snapshots that would be lost, and asks.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
         /// Seconds to wait.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
@@ -263,7 +271,13 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
             }
             print_one(client, &disk, format).await
         }
-        DiskVerb::Remove { disk, timeout } => remove(client, &disk, Duration::from_secs(timeout)).await,
+        DiskVerb::Remove { disk, force, confirmation, timeout } => {
+            let limit = Duration::from_secs(timeout);
+            if force {
+                delete_replicas(client, &disk, confirmation, limit, format).await?;
+            }
+            remove(client, &disk, limit).await
+        }
     }
 }
 
@@ -367,6 +381,9 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
     }
     for condition in &status.conditions {
         println!("{}: {:?} ({}) {}", condition.type_, condition.status, condition.reason, condition.message);
+    }
+    if status.storage_snapshots > 0 {
+        println!("snapshots: {}", output::bytes(status.storage_snapshots));
     }
     if status.no_overcommit {
         println!("its data plane reports a full disk as a broken one: no more is promised than there is");
@@ -473,22 +490,12 @@ impl std::fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// Reasons that pass by themselves.
-const PASSING: [&str; 7] =
-    ["NoDiskInfo", "Starting", "Formatting", "DataPlaneDown", "DataPlaneFailed", DISK_FOUND, DISK_REMOVING];
 /// By then a node has looked again at a disk that it refused.
 const LOOKED_AGAIN: Duration = Duration::from_secs(15);
 
-/// Whether a disk is on its way to be ready.
-pub fn passes(ready: &Condition) -> bool {
-    ready.status != ConditionStatus::True && PASSING.contains(&ready.reason.as_str())
-}
-
 /// Why a disk is not ready, unless that passes by itself.
 fn refusal(status: &DiskStatus) -> Option<Refused> {
-    let ready = condition::get(&status.conditions, CONDITION_READY)?;
-    let is_refused = ready.status != ConditionStatus::True && !passes(ready);
-    is_refused.then(|| Refused {
+    status.failure().map(|ready| Refused {
         reason: ready.reason.clone(),
         message: ready.message.clone(),
         fingerprint: status.fingerprint.clone(),
@@ -559,21 +566,46 @@ pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, 
     });
     let Err(error) = waited.await else { return Ok(()) };
     let mut why = Vec::new();
-    for replica in &left {
-        why.push(format!("{replica}: {}", why_not_moved(client, replica).await));
+    for replica in left.iter().take(EXPLAINED_MAX) {
+        why.push(format!("\n  {replica}: {}", why_not_moved(client, replica).await));
     }
-    bail!("{error:#}; left are {}", why.join("; "))
+    bail!("{error:#}; replicas left: {}{}", left.len(), why.concat())
 }
 
-/// What the volume of a replica says to its placement.
+/// How many of the replicas that are left on a disk are explained.
+const EXPLAINED_MAX: usize = 20;
+
+/// Why a replica is still on its disk, according to its own conditions or its volume's.
 async fn why_not_moved(client: &Client, replica: &str) -> String {
     let found = api::<Replica>(client).get_opt(replica).await.ok().flatten();
     let Some(found) = found else { return "being removed".to_owned() };
+    let (_, blocked) = explained(&found.status.unwrap_or_default().conditions, CONDITION_DELETION_BLOCKED);
+    if !blocked.is_empty() {
+        return blocked;
+    }
     let volume = api::<addax_api::Volume>(client).get_opt(&found.spec.volume_name).await.ok().flatten();
-    let conditions = volume.and_then(|volume| volume.status).map(|status| status.conditions).unwrap_or_default();
-    let scheduled = condition::get(&conditions, addax_api::volume::CONDITION_SCHEDULED);
-    let message = scheduled.map(|scheduled| scheduled.message.clone()).filter(|message| !message.is_empty());
-    message.unwrap_or_else(|| "being moved".to_owned())
+    volume.as_ref().and_then(addax_plan::volume::removal_obstacle).unwrap_or("being moved").to_owned()
+}
+
+/// Deletes the replicas of a disk after the user has confirmed what that loses.
+async fn delete_replicas(
+    client: &Client,
+    disk: &DiskName,
+    given: Confirmation,
+    limit: Duration,
+    format: Format,
+) -> Result<()> {
+    if find(client, disk).await?.status.scheduled_replicas.is_empty() {
+        return Ok(());
+    }
+    let removal = Removal::of(client, &disk.node, Some(&disk.name)).await?;
+    removal.print(format)?;
+    let stranded = removal.stranded();
+    ensure!(stranded.is_empty(), "disk {}/{} was not removed: {}", disk.node, disk.name, stranded.join("; "));
+    removal.confirm("disk", &disk.name, given)?;
+    patch(client, disk, json!({ "allowScheduling": false })).await?;
+    removal.delete_replicas(client).await?;
+    wait_empty(client, &disk.node, Some(&disk.name), limit).await
 }
 
 async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()> {
@@ -581,7 +613,9 @@ async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()>
     if !found.status.scheduled_replicas.is_empty() {
         let count = found.status.scheduled_replicas.len();
         let (node, name) = (&disk.node, &disk.name);
-        bail!("{count} replicas are on {node}/{name}: `addax disk evict {node} {name}` moves them elsewhere");
+        bail!(
+            "{count} replicas are on {node}/{name}: `addax disk evict {node} {name}` moves them elsewhere; if the disk is lost, add --force"
+        );
     }
     // One that is being removed already is only waited for.
     if found.spec.is_some() {
@@ -589,15 +623,20 @@ async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()>
         patch(client, disk, json!({ "allowScheduling": false })).await?;
         patch(client, disk, Value::Null).await?;
     }
-    wait_until(&api::<Node>(client), &disk.node, limit, "forgotten", |node| {
-        let status = node?.status.as_ref()?;
-        (!status.disk_status.contains_key(&disk.name)).then_some(())
+    let mut why = String::new();
+    let waited = wait_until(&api::<Node>(client), &disk.node, limit, "forgotten", |node| {
+        let Some(left) = node?.status.as_ref()?.disk_status.get(&disk.name) else { return Some(()) };
+        why = explained(&left.conditions, CONDITION_READY).1;
+        None
     })
-    .await
+    .await;
+    waited.map_err(|error| because(error, Some(&why)))
 }
 
 #[cfg(test)]
 mod tests {
+    use addax_api::node::{DISK_FOUND, DISK_REMOVING};
+
     use super::*;
     use jiff::Timestamp;
 

@@ -3,7 +3,6 @@ use crate::build::{agent, at, attachment, calls, engine, failure, node, observed
 use crate::observed::Observed;
 use crate::volume::plan;
 use addax_api::engine::Mode;
-use addax_api::volume::VolumeState;
 use std::sync::Arc;
 
 const MIB: i64 = 1 << 20;
@@ -64,7 +63,7 @@ fn rule_20_copies_grow_first_then_the_volume_and_then_there_is_no_condition() {
     assert_eq!((sizes(&seen), none, held(&seen).0.as_str()), (vec![4, 4], vec![], "Growing"));
     let (seen, none) = step(&grown(seen, "a"), 1);
     assert_eq!(none, []);
-    assert!(held(&seen).1.contains("copies b "), "{:?}", held(&seen));
+    assert!(held(&seen).1.contains("replica b "), "{:?}", held(&seen));
     let seen = grown(seen, "b");
     let (seen, asked) = step(&seen, 2);
     assert_eq!(asked, [call(4)]);
@@ -73,7 +72,7 @@ fn rule_20_copies_grow_first_then_the_volume_and_then_there_is_no_condition() {
     let refused = seen.clone().with(failure("n1", target, "3 regions are still made equal", 9));
     let (after, none) = step(&refused, 3);
     assert_eq!(none, []);
-    assert!(held(&after).1.ends_with("3 regions are still made equal"), "{:?}", held(&after));
+    assert!(held(&after).1.contains("3 regions are still made equal"), "{:?}", held(&after));
     assert_eq!(step(&after, 9).1, [call(4)]);
     let mut object = seen.volumes.get("v").unwrap().clone();
     object.status.as_mut().unwrap().config.as_mut().unwrap().size = 4 * MIB;
@@ -101,37 +100,19 @@ fn rule_20_without_room_for_all_no_copy_grows_and_the_numbers_are_told() {
 }
 
 #[test]
-fn rule_20_nothing_grows_while_a_copy_is_rebuilt_or_away() {
-    let seen = wanted(4);
-    let rebuilt = volume("v").replicas(3).in_sync(&["a", "b"]).rebuilding(&["c"]).attached_to("n1");
-    for (volume, away, said) in [
-        (rebuilt, replica("b", "v").on("n2", "d").running(), "c are being rebuilt"),
-        (
-            volume("v").replicas(2).in_sync(&["a", "b"]).attached_to("n1"),
-            replica("b", "v").on("n2", "d").state(addax_api::InstanceState::Unknown),
-            "b are away",
-        ),
-        (
-            volume("v").replicas(2).in_sync(&["a"]).attached_to("n1"),
-            replica("b", "v").on("n2", "d").running().failed(0),
-            "1 of 2 copies are in sync; not in sync: b",
-        ),
+fn rule_20_the_volume_waits_for_a_rebuild_and_for_an_in_sync_replica_but_not_for_a_failed_one() {
+    let (a, b) = (replica("a", "v").on("n1", "d").size(4 * MIB).running(), || replica("b", "v").on("n2", "d"));
+    let seen = wanted(4).with(a);
+    let attached = |in_sync| volume("v").replicas(2).in_sync(in_sync).attached_to("n1");
+    for (volume, other, says) in [
+        (attached(&["a"]).rebuilding(&["b"]), b().running(), "waiting for the rebuild of b"),
+        (attached(&["a", "b"]), b().state(addax_api::InstanceState::Unknown), "`addax node rm n2`"),
+        (attached(&["a"]), b().state(addax_api::InstanceState::Unknown).failed(0), "while it serves"),
     ] {
-        let (after, asked) = step(&want(seen.clone().with(volume).with(away), 4), 1);
-        assert!(!asked.iter().any(|asked| matches!(asked, AgentCall::ExpandVolume { .. })));
-        assert!(sizes(&after).iter().all(|size| *size == 1), "{:?}", sizes(&after));
-        assert_eq!(held(&after).0, "Waiting");
-        assert!(held(&after).1.contains(said), "{:?}", held(&after));
+        let (after, asked) = step(&want(seen.clone().with(volume).with(other), 4), 1);
+        assert_eq!(asked == [call(4)], held(&after).0 == "Growing");
+        assert!(held(&after).1.contains(says), "{:?}", held(&after));
     }
-}
-
-#[test]
-fn rule_20_a_detached_volume_grows_when_it_is_attached_next() {
-    let mut seen = wanted(4).with(volume("v").replicas(2).in_sync(&["a", "b"]).state(VolumeState::Detached));
-    seen.engines.remove("v-e");
-    let (seen, _) = step(&want(seen, 4), 0);
-    let (seen, none) = step(&grown(grown(seen, "a"), "b"), 1);
-    assert_eq!((none, held(&seen).0.as_str()), (vec![], "Detached"));
 }
 
 #[test]

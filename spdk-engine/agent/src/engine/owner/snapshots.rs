@@ -9,7 +9,8 @@
 //!   out for what its agent cannot do now. Then there is no snapshot.
 //! - A snapshot that will not be is deleted again wherever it may have been taken, as far as replicas can be reached.
 //!
-//! *When things fail.* [`AgentError::Forbidden`]: there is no such snapshot, and why; [`AgentError::Unavailable`] where only
+//! *When things fail.* [`AgentError::Forbidden`] and [`AgentError::NoSpace`]: there is no such snapshot, and why;
+//! [`AgentError::Unavailable`] where only
 //! the record knows. Hosts go on after [`HOLD`] whatever becomes of this agent.
 
 use std::collections::BTreeSet;
@@ -58,6 +59,9 @@ impl Owner {
         let mine: Vec<String> = answers.iter().filter(mine).map(|(name, _)| name.clone()).collect();
         let lost =
             if answers.iter().all(|(_, answer)| answer.is_ok()) { BTreeSet::new() } else { self.lost_now().await };
+        let no_space = answers
+            .iter()
+            .find_map(|(_, answer)| answer.clone().err().filter(|why| matches!(why, AgentError::NoSpace(_))));
         let taken = match judge(answers, &lost) {
             Ok(taken) => taken,
             Err(reason) => {
@@ -65,7 +69,7 @@ impl Owner {
                     tracing::warn!(volume = %self.wish.volume, %error, "hosts are held until the hold ends");
                 }
                 self.delete_on(&mine, snapshot).await;
-                return Err(AgentError::Forbidden(reason));
+                return Err(no_space.unwrap_or(AgentError::Forbidden(reason)));
             }
         };
         match client.addax_mirror_snapshot_commit(&mirror, &id, &taken, COMMIT_DEADLINE).await {

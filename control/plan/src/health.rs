@@ -1,0 +1,130 @@
+//! Whether a replica can be relied on, judged from its node, its disk and its own status (truthful health, rule 26).
+//!
+//! The membership record only changes while an engine runs, so it says nothing about failures of a detached volume. Every
+//! decision that counts replicas therefore combines the record with [`fault`].
+//!
+//! *Invariant.* A replica without a fault is running, on a live node, on a disk that has no lasting failure.
+
+use std::fmt;
+
+use addax_api::node::CONDITION_READY;
+use addax_api::replica::CONDITION_INSTANCE_READY;
+use addax_api::{Condition, ConditionStatus, InstanceState, Replica, ResourceExt, condition};
+use jiff::Timestamp;
+
+use crate::injected::Bug;
+use crate::observed::Observed;
+use crate::volume::state_of;
+
+/// Why a replica is not healthy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause<'a> {
+    /// The Node object was deleted.
+    NodeRemoved,
+    /// The node's lease has expired, or its agent does not respond. Its data plane may still be serving.
+    NodeDown,
+    /// The disk is not ready for a reason that needs an operator; this is its `Ready` condition.
+    Disk(&'a Condition),
+    /// The agent cannot start the replica, for example because its lvol is missing.
+    Failed,
+    /// The replica is not running yet.
+    Starting,
+}
+
+/// A replica that is not healthy. Displays as the replica, its place and the root cause.
+#[derive(Clone, Copy, Debug)]
+pub struct Fault<'a> {
+    /// The replica.
+    pub replica: &'a Replica,
+    /// The root cause.
+    pub cause: Cause<'a>,
+}
+
+/// Returns what is wrong with the replica, or `None` if it is healthy.
+pub fn fault<'a>(observed: &'a Observed, replica: &'a Replica, now: Timestamp) -> Option<Fault<'a>> {
+    let node = replica.spec.node_id.as_str();
+    let cause = match (state_of(replica), disk_failure(observed, replica)) {
+        _ if observed.nodes.get(node).is_none() => Cause::NodeRemoved,
+        (state, _) if state == InstanceState::Unknown || !observed.is_alive(node, now) => Cause::NodeDown,
+        (_, Some(failure)) => Cause::Disk(failure),
+        (InstanceState::Running, None) => return None,
+        (InstanceState::Error, None) => Cause::Failed,
+        (_, None) => Cause::Starting,
+    };
+    Some(Fault { replica, cause })
+}
+
+/// Returns the `Ready` condition of the replica's disk if that disk is missing, unlinked, replaced or failed.
+pub(crate) fn disk_failure<'a>(observed: &'a Observed, replica: &Replica) -> Option<&'a Condition> {
+    observed.disk_of(replica)?.failure().filter(|_| !Bug::IgnoreFailedDisks.is_enabled())
+}
+
+/// Returns the error that the replica's agent last reported; empty if there is none.
+pub(crate) fn agent_message(replica: &Replica) -> &str {
+    instance_ready(replica).map_or("", |ready| &ready.message)
+}
+
+fn instance_ready(replica: &Replica) -> Option<&Condition> {
+    condition::get(&replica.status.as_ref()?.conditions, CONDITION_INSTANCE_READY)
+}
+
+/// Names a replica with its place, for messages.
+pub(crate) fn named(replica: &Replica) -> String {
+    format!("replica {} on {}/{}", replica.name_any(), replica.spec.node_id, replica.spec.disk_id)
+}
+
+/// What to do about an error that the agent of `node` reported.
+pub(crate) fn fix_on_node(node: &str) -> String {
+    format!("this is retried until the cause is fixed on node {node}; `addax node show {node}` shows its disks")
+}
+
+/// What to do about a node that does not respond.
+pub(crate) fn revive_node(node: &str) -> String {
+    format!("start node {node}, or run `addax node rm {node}` if it is permanently lost")
+}
+
+impl Fault<'_> {
+    /// Whether the data can still be read, as from an unlinked file that the data plane holds open. It may be lost at the
+    /// next restart.
+    pub fn is_readable(&self) -> bool {
+        matches!(self.cause, Cause::Disk(_)) && state_of(self.replica) == InstanceState::Running
+    }
+
+    /// Since when the replica has been unavailable, if that is recorded.
+    pub(crate) fn since(&self, observed: &Observed) -> Option<Timestamp> {
+        let node = observed.nodes.get(&self.replica.spec.node_id).and_then(|node| node.status.as_ref());
+        let node = node.and_then(|status| condition::get(&status.conditions, CONDITION_READY));
+        let failing = [node, instance_ready(self.replica)].into_iter().flatten();
+        failing.filter(|ready| ready.status != ConditionStatus::True).map(|ready| ready.last_transition_time.0).min()
+    }
+
+    /// The fault, followed by the command that resolves it.
+    pub fn with_remedy(&self) -> String {
+        let (node, disk) = (&self.replica.spec.node_id, &self.replica.spec.disk_id);
+        let remedy = match self.cause {
+            Cause::NodeRemoved => format!("run `addax node rm {node}` to remove its replicas"),
+            Cause::NodeDown => revive_node(node),
+            Cause::Disk(_) => {
+                format!("restore the disk, or run `addax disk remove {node} {disk} --force` if it is permanently lost")
+            }
+            Cause::Failed | Cause::Starting => fix_on_node(node),
+        };
+        format!("{self}; {remedy}")
+    }
+}
+
+impl fmt::Display for Fault<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ", named(self.replica))?;
+        match (self.cause, agent_message(self.replica)) {
+            (Cause::NodeRemoved, _) => write!(f, "is on a node that was removed"),
+            (Cause::NodeDown, _) => write!(f, "is on a node that does not respond"),
+            (Cause::Disk(ready), _) => {
+                write!(f, "is on a disk that is not ready ({}: {})", ready.reason, ready.message)
+            }
+            (Cause::Failed, message) => write!(f, "has failed ({message})"),
+            (Cause::Starting, "") => write!(f, "is starting"),
+            (Cause::Starting, message) => write!(f, "is starting ({message})"),
+        }
+    }
+}

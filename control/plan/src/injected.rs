@@ -1,0 +1,34 @@
+//! Deliberate defects that the property tests must find. Outside of tests no defect can be enabled.
+
+/// A defect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Bug {
+    /// A replica on a failed disk counts as healthy (rule 26).
+    IgnoreFailedDisks,
+    /// A replica is deleted although it holds the last copy of a snapshot (rule 26).
+    IgnoreLastSnapshotCopy,
+    /// Agents are not given the limit by which they admit replicas and snapshots (rule 27).
+    NoReservationLimit,
+    /// A replica that ran out of space is deleted like a partial rebuild (rule 27).
+    DeleteFullReplica,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The defect that is enabled on this thread.
+    pub(crate) static ENABLED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+}
+
+impl Bug {
+    /// Whether a test has enabled the defect.
+    #[cfg(test)]
+    pub(crate) fn is_enabled(self) -> bool {
+        ENABLED.get() == Some(self)
+    }
+
+    /// Whether a test has enabled the defect.
+    #[cfg(not(test))]
+    pub(crate) fn is_enabled(self) -> bool {
+        false
+    }
+}

@@ -1,0 +1,150 @@
+//! What removing a replica would lose. Snapshots count as data (rule 26).
+//!
+//! Every path that removes a replica ends in the deletion of its Replica object or of an orphan, and both consult
+//! [`snapshot_copies`] before they delete data. The volume's plan consults it too, so that it does not begin a deletion that would
+//! only wait.
+//!
+//! *Invariant.* A replica that holds a snapshot is removed only while another replica holds it that is in sync, healthy and not
+//! being deleted. The deletion reads that other replica again from the API server, so of two replicas that are deleted
+//! concurrently at most one relies on the other.
+
+use std::collections::BTreeSet;
+
+use addax_api::{Replica, ResourceExt, Snapshot, SnapshotStatus};
+use jiff::Timestamp;
+
+use crate::action::Action;
+use crate::injected::Bug;
+use crate::observed::{Observed, Tabled};
+use crate::{chain, health, write};
+
+/// The snapshots that a replica holds, by whether another replica holds them too.
+#[derive(Debug, Default)]
+pub(crate) struct Copies<'a> {
+    /// Snapshots that would be lost with the replica.
+    pub(crate) last: Vec<&'a Snapshot>,
+    /// Other replicas that hold the rest.
+    witnesses: Vec<&'a Replica>,
+}
+
+/// Finds out which snapshots of `volume` depend on `replica`, which is a Replica object or an orphan. `has` reports whether it
+/// has data under a snapshot's UUID.
+pub(crate) fn snapshot_copies<'a>(
+    observed: &'a Observed,
+    (volume, replica): (&str, &str),
+    has: impl Fn(&str) -> bool,
+    now: Timestamp,
+) -> Copies<'a> {
+    let mut copies = Copies::default();
+    let Some(config) = observed.config_of(volume).filter(|_| !Bug::IgnoreLastSnapshotCopy.is_enabled()) else {
+        return copies;
+    };
+    let others = config.in_sync.iter().filter(|name| *name != replica).filter_map(|name| observed.replicas.get(name));
+    let safe: Vec<&Replica> =
+        others.filter(|other| !other.is_deleting() && health::fault(observed, other, now).is_none()).collect();
+    for (snapshot, status) in wanted(observed, volume) {
+        if let Some(attempt) = &status.attempt {
+            // The record names the holders of a new snapshot before its object does.
+            if attempt.uuid == config.snapshots.last && config.snapshots.replicas.iter().any(|name| name == replica) {
+                copies.last.push(snapshot);
+            }
+        } else if status.replicas.contains_key(replica) || has(&status.uuid) {
+            match safe.iter().find(|other| holds(other, status)) {
+                None => copies.last.push(snapshot),
+                Some(other) if copies.witnesses.iter().any(|known| std::ptr::eq(*known, *other)) => {}
+                Some(other) => copies.witnesses.push(other),
+            }
+        }
+    }
+    copies
+}
+
+/// As [`snapshot_copies`], for a Replica object.
+pub(crate) fn of_replica<'a>(observed: &'a Observed, replica: &Replica, now: Timestamp) -> Copies<'a> {
+    let has = |uuid: &str| chain::has_copied(replica, uuid);
+    snapshot_copies(observed, (&replica.spec.volume_name, &replica.name_any()), has, now)
+}
+
+/// The snapshots of a volume that are not being deleted.
+fn wanted<'a>(observed: &'a Observed, volume: &str) -> impl Iterator<Item = (&'a Snapshot, &'a SnapshotStatus)> {
+    let kept = observed.snapshots.of_volume(volume).filter(|snapshot| !snapshot.is_deleting());
+    kept.filter_map(|snapshot| Some((snapshot, snapshot.status.as_ref()?)))
+}
+
+/// Whether both the snapshot and the replica report that the replica holds the snapshot.
+fn holds(replica: &Replica, snapshot: &SnapshotStatus) -> bool {
+    let listed = replica.status.as_ref().and_then(|status| status.snapshots.as_ref());
+    chain::has(snapshot, &replica.name_any()) && listed.is_none_or(|listed| listed.contains_key(&snapshot.uuid))
+}
+
+impl Copies<'_> {
+    /// Actions that end the reconcile if a replica that this result relies on has changed.
+    pub(crate) fn confirmations(&self) -> impl Iterator<Item = Action> {
+        self.witnesses.iter().map(|witness| Action::Confirm { object: witness.reference() })
+    }
+
+    /// Why `replica` has to stay, and what to do; `None` if no snapshot depends on it.
+    pub(crate) fn obstacle(&self, observed: &Observed, replica: &str, now: Timestamp) -> Option<String> {
+        let names = write::some(self.last.iter().map(|snapshot| snapshot.name_any()))?;
+        let first = self.last.first()?;
+        let unreadable = observed.replicas.get(replica).and_then(|found| health::fault(observed, found, now));
+        let progress = match (unreadable.filter(|fault| !fault.is_readable()), &first.status) {
+            (Some(fault), _) => fault.with_remedy(),
+            (None, Some(status)) => match chain::lacking(observed, &first.spec.volume, status, now) {
+                lacking if lacking.is_empty() => "it stays until a healthy in-sync replica has a copy".to_owned(),
+                lacking => format!("it stays until it has been copied to {}", lacking.join(" or ")),
+            },
+            (None, None) => String::new(),
+        };
+        Some(format!(
+            "replica {replica} holds the last healthy copy of snapshot {names}: {progress}; to discard the snapshot instead, run \
+             `addax snapshot delete {}`",
+            first.name_any()
+        ))
+    }
+}
+
+/// The effect on one volume of removing some of its replicas by force.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct Loss {
+    /// Name of the volume.
+    pub volume: String,
+    /// The replicas that are removed.
+    pub replicas: Vec<String>,
+    /// The in-sync replicas that remain. If there is none, the volume's current data is lost.
+    pub remaining: Vec<String>,
+    /// How many of the remaining replicas are healthy.
+    pub healthy: usize,
+    /// The snapshots that no remaining healthy replica holds.
+    pub snapshots: Vec<String>,
+}
+
+/// Lists, for each volume, the effect of removing all replicas of a node, or of one of its disks.
+pub fn of_removal(observed: &Observed, node: &str, disk: Option<&str>, now: Timestamp) -> Vec<Loss> {
+    let is_removed =
+        |replica: &&Replica| replica.spec.node_id == node && disk.is_none_or(|disk| replica.spec.disk_id == disk);
+    let volumes: BTreeSet<&str> =
+        observed.replicas.on_node(node).filter(is_removed).map(|replica| replica.spec.volume_name.as_str()).collect();
+    let loss = |volume: &str| {
+        let (removed, others): (Vec<&Replica>, Vec<&Replica>) =
+            observed.replicas.of_volume(volume).partition(is_removed);
+        let replicas: Vec<String> = removed.iter().map(|replica| replica.name_any()).collect();
+        let is_healthy = |other: &&&Replica| health::fault(observed, other, now).is_none();
+        let is_lost = |(_, status): &(&Snapshot, &SnapshotStatus)| {
+            replicas.iter().any(|name| status.replicas.contains_key(name))
+                && !others.iter().filter(is_healthy).any(|other| holds(other, status))
+        };
+        let snapshots = wanted(observed, volume).filter(is_lost).map(|(snapshot, _)| snapshot.name_any()).collect();
+        let is_in_sync =
+            |other: &&&Replica| observed.config_of(volume).is_some_and(|config| config.is_in_sync(&other.name_any()));
+        let remaining = others.iter().filter(is_in_sync).filter(|other| !other.spec.confirm_loss);
+        Loss {
+            volume: volume.to_owned(),
+            healthy: remaining.clone().filter(is_healthy).count(),
+            remaining: remaining.map(|other| other.name_any()).collect(),
+            replicas,
+            snapshots,
+        }
+    };
+    volumes.into_iter().map(loss).collect()
+}

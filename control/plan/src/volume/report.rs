@@ -1,0 +1,229 @@
+//! What a volume reports about itself: robustness, used space, and what each pending operation waits for.
+//!
+//! *Invariants.* A volume is `healthy` only if the requested number of in-sync replicas are healthy, attached or not, and its
+//! engine did not fail to open it (truthful health, rule 26). A message about a wait that does not end by itself names the object,
+//! the root cause and a command. Messages contain points in time but no durations, so that nothing is written in steady state.
+
+use addax_api::setting::{CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT, REPLICA_REPLENISHMENT_WAIT_INTERVAL};
+use addax_api::volume::{
+    CONDITION_ACCESSIBLE, CONDITION_DELETION_BLOCKED, CONDITION_ENGINE_CURRENT, CONDITION_ENGINE_READY,
+    CONDITION_INITIALISED, CONDITION_LOCAL, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT,
+    CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, Robustness, VolumeConfig, VolumeState,
+};
+use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, Volume, condition};
+
+use super::{Pass, attach, serving};
+use crate::health::{self, Cause, named};
+use crate::observed::Tabled;
+use crate::scheduler::bytes;
+use crate::{evict, loss, maintenance, replenish, write};
+
+/// Sets robustness, the condition `Redundant` and the used space.
+pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    let (wanted, healthy) = (pass.new.spec.number_of_replicas as usize, pass.healthy(config));
+    let engine = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.current_state);
+    let is_starting = |replica| pass.fault(replica).is_some_and(|fault| fault.cause == Cause::Starting);
+    let robustness = if engine == Some(InstanceState::Unknown) {
+        Robustness::Unknown
+    } else if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
+        if pass.in_sync(config).any(is_starting) { Robustness::Unknown } else { Robustness::Faulted }
+    } else if healthy < wanted {
+        Robustness::Degraded
+    } else if attach::has_failed_to_open(pass) {
+        Robustness::Unknown
+    } else {
+        Robustness::Healthy
+    };
+    let mut message = format!("{healthy} of {wanted} replicas are in sync and healthy");
+    if healthy < wanted {
+        let unhealthy = pass.replicas.values().filter_map(|replica| problem(pass, config, replica));
+        message.extend(unhealthy.take(3).map(|problem| format!("; {problem}")));
+    }
+    let used = pass.in_sync(config).filter_map(|replica| replica.status.as_ref()).map(|own| own.used_bytes()).max();
+    let reason = if healthy < wanted { "Degraded" } else { "Complete" };
+    pass.set_condition(CONDITION_REDUNDANT, healthy >= wanted, reason, &message);
+    let status = pass.status();
+    status.robustness = robustness;
+    status.used_bytes = used.unwrap_or(status.used_bytes);
+}
+
+/// Why the replica is not a healthy in-sync replica; `None` if it is one, or is new.
+fn problem(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<String> {
+    let is_in_sync = config.is_in_sync(&replica.name_any());
+    match (pass.fault(replica), replica.spec.last_failure.as_ref()) {
+        _ if is_in_sync && pass.is_healthy(replica) => None,
+        _ if !is_in_sync && (replica.is_deleting() || replenish::is_new(replica)) => None,
+        (Some(fault), _) => Some(fault.to_string()),
+        _ if is_in_sync => Some(format!("{} is disconnected from the engine", named(replica))),
+        (None, Some(cause)) if !cause.message.is_empty() => {
+            Some(format!("{} is out of sync ({})", named(replica), cause.message))
+        }
+        (None, _) => Some(format!("{} is out of sync", named(replica))),
+    }
+}
+
+/// Sets the conditions `Rebuilding` and `ReplicaRemovalPending`.
+pub(super) fn progress(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    let stays = |replica: &&Replica| pass.is_healthy(replica) && !evict::is_leaving(pass.observed, replica);
+    let is_complete = pass.in_sync(config).filter(stays).count() >= pass.new.spec.number_of_replicas as usize;
+    if is_complete {
+        pass.scheduled(Ok(()));
+        condition::remove(&mut pass.status().conditions, CONDITION_REBUILDING);
+    } else {
+        let (reason, mut message) = next_rebuild(pass, config);
+        if let Some(last) = pass.status().rebuild_failures.last() {
+            let (replica, node, disk, at) = (&last.replica, &last.node_id, &last.disk_id, last.at.0);
+            let cause = if last.cause.out_of_space { "ran out of space" } else { "failed to rebuild" };
+            let detail = Some(&last.cause.message).filter(|text| !text.is_empty());
+            message += &format!("; last failure: replica {replica} on {node}/{disk} {cause} at {at:.0}");
+            message.extend(detail.map(|text| format!(" ({text})")));
+        }
+        pass.set_condition(CONDITION_REBUILDING, reason == REBUILDING, reason, &message);
+    }
+    match removal(pass, config) {
+        Some((reason, message)) => pass.set_condition(CONDITION_REMOVAL_PENDING, true, reason, &message),
+        None => _ = condition::remove(&mut pass.status().conditions, CONDITION_REMOVAL_PENDING),
+    }
+}
+
+const REBUILDING: &str = "Rebuilding";
+const PREPARING: &str = "a new replica is being prepared";
+
+/// When the next rebuild begins, or why none can: a reason and a message.
+fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String) {
+    let volume = pass.name;
+    if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
+        return ("NoSource", no_source(pass, config));
+    }
+    if let Some(blocked) = pass.condition(CONDITION_DELETION_BLOCKED) {
+        return ("Deleting", format!("volume {volume} is being deleted, so nothing is rebuilt: {}", blocked.message));
+    }
+    if serving(pass) && !config.rebuilding.is_empty() {
+        let targets = config.rebuilding.join(", ");
+        return (REBUILDING, format!("rebuilding {targets}; `addax volume show {volume}` shows the progress"));
+    }
+    if let Some(why) = attachment_obstacle(&pass.new).filter(|_| !pass.new.spec.node_id.is_empty() && !serving(pass)) {
+        return ("EngineNotRunning", why.to_owned());
+    }
+    if pass.new.spec.node_id.is_empty() && !maintenance::rebuilds_offline(pass, config) {
+        let command = format!("addax volume set {volume} --offline-rebuild true");
+        return ("Detached", format!("the rebuild begins when the volume is attached, or after `{command}`"));
+    }
+    if pass.settings.concurrent_replica_rebuild_per_node_limit == 0 {
+        let command = format!("addax setting set {CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT} 1");
+        return ("Disabled", format!("rebuilds are disabled; `{command}` enables them"));
+    }
+    let outside = || pass.replicas.values().filter(|replica| !config.is_in_sync(&replica.name_any()));
+    let is_next = |replica: &&Replica| {
+        replenish::may_join(pass, config, replica) && (replenish::is_new(replica) || pass.fault(replica).is_none())
+    };
+    if let Some(next) = outside().find(is_next) {
+        let backoff = replenish::not_before(pass, &next.name_any(), next).filter(|due| *due > pass.now);
+        let remedy = health::fix_on_node(&next.spec.node_id);
+        return match (backoff, pass.fault(next), health::agent_message(next)) {
+            (Some(due), ..) => ("Backoff", format!("the next rebuild of {} begins at {due:.0}", named(next))),
+            (None, Some(fault), "") if fault.cause == Cause::Starting => ("Pending", PREPARING.to_owned()),
+            (None, Some(fault), _) => ("Pending", fault.with_remedy()),
+            (None, None, "") => {
+                ("Pending", format!("the rebuild of {} begins when its node has a free slot", named(next)))
+            }
+            (None, None, error) => ("Pending", format!("{} cannot be prepared ({error}); {remedy}", named(next))),
+        };
+    }
+    if let Some((replica, due)) = replenish::awaited(pass, config) {
+        let why =
+            pass.fault(replica).map_or_else(|| format!("{} has failed", named(replica)), |fault| fault.with_remedy());
+        let setting = REPLICA_REPLENISHMENT_WAIT_INTERVAL;
+        return ("Waiting", format!("{why}; unless it returns, it is replaced at {due:.0} (setting {setting})"));
+    }
+    if let Some(no_place) = pass.condition(CONDITION_SCHEDULED).filter(|found| found.status == ConditionStatus::False) {
+        let full = outside().map(|replica| (replica, replenish::missing_space(pass, config, replica)));
+        let full = full.filter(|(_, missing)| *missing > 0).map(|(replica, missing)| {
+            format!("{} is rebuilt when {} more are free on its disk; ", named(replica), bytes(missing))
+        });
+        return ("NoPlace", full.take(1).chain([no_place.message.clone()]).collect());
+    }
+    match pass.in_sync(config).find_map(|replica| pass.fault(replica)) {
+        Some(fault) => ("Waiting", fault.with_remedy()),
+        None => ("Pending", PREPARING.to_owned()),
+    }
+}
+
+/// Why no in-sync replica can be read, and what to do.
+pub(super) fn no_source(pass: &Pass<'_>, config: &VolumeConfig) -> String {
+    let fault = pass.in_sync(config).find_map(|replica| pass.fault(replica));
+    let why =
+        fault.map_or_else(|| format!("replica {} was removed", config.in_sync.join(", ")), |fault| fault.with_remedy());
+    let volume = pass.name;
+    let way_out = match pass.replicas.keys().find(|name| !config.is_in_sync(name)) {
+        Some(other) => format!("`addax volume force-open {volume} --replica {other}` continues from an older state"),
+        None => format!("`addax volume rm {volume}` deletes the volume"),
+    };
+    format!("no in-sync replica can be reached: {why}; if none will return, {way_out}")
+}
+
+/// Why a replica that is evicted, deleted, surplus or on a failed disk is still there: a reason and a message.
+fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, String)> {
+    let unneeded = replenish::unneeded(pass, config);
+    let last_copy = |replica: &&Replica| {
+        loss::of_replica(pass.observed, replica, pass.now).obstacle(pass.observed, &replica.name_any(), pass.now)
+    };
+    if let Some(why) = unneeded.iter().find_map(last_copy) {
+        return Some(("LastSnapshotCopy", why));
+    }
+    // A deleted replica that has left the record reports its own obstacles.
+    let is_pending = |(name, replica): &(&String, &Replica)| {
+        evict::is_leaving(pass.observed, replica) && (config.names(name) || !replica.is_deleting())
+    };
+    let pending = || pass.replicas.iter().filter(is_pending).map(|(name, _)| name.clone());
+    let names = write::some(pending())?;
+    if let Some(name) = pending().find(|name| pass.is_discarded(name)) {
+        let command = format!("addax volume purge-discarded {} --replica {name}", pass.name);
+        return Some(("Quarantined", format!("replica {name} is quarantined; `{command}` removes it")));
+    }
+    let rebuild = pass.condition(CONDITION_REBUILDING).map(|found| found.message.clone());
+    let fault = || pass.in_sync(config).find_map(|replica| pass.fault(replica)).map(|fault| fault.with_remedy());
+    let rejected = pass.replicas.iter().filter(is_pending).find_map(|(name, replica)| {
+        let engine = pass.engine.filter(|engine| !engine.spec.replica_addresses.contains_key(name))?;
+        let error = Some(&pass.mode(replica)?.message).filter(|error| !error.is_empty())?;
+        Some(format!(
+            "the engine cannot remove replica {name} ({error}); {}",
+            health::fix_on_node(&engine.spec.node_id)
+        ))
+    });
+    if let Some(message) = rejected {
+        return Some(("EngineFailed", message));
+    }
+    Some(match rebuild.or_else(fault) {
+        Some(why) => {
+            ("NotRedundant", format!("replica {names} stays until enough other healthy replicas are in sync: {why}"))
+        }
+        None => ("Removing", format!("replica {names} is being removed")),
+    })
+}
+
+/// Why the volume cannot be attached or detached yet, according to its conditions.
+pub fn attachment_obstacle(volume: &Volume) -> Option<&str> {
+    let is_creating = volume.status.as_ref()?.state == VolumeState::Creating;
+    let is_strict = volume.spec.data_locality == addax_api::placement::DataLocality::StrictLocal;
+    let types = [
+        is_creating.then_some(CONDITION_SCHEDULED),
+        Some(CONDITION_INITIALISED),
+        Some(CONDITION_REPLICAS_READY),
+        Some(CONDITION_ENGINE_READY),
+        Some(CONDITION_ACCESSIBLE),
+        is_strict.then_some(CONDITION_LOCAL),
+        Some(CONDITION_ENGINE_CURRENT),
+    ];
+    let conditions = &volume.status.as_ref()?.conditions;
+    let mut failing = types.into_iter().filter_map(|type_| condition::get(conditions, type_?));
+    let failing = failing.find(|found| found.status == ConditionStatus::False && !found.message.is_empty());
+    super::held(volume).or(failing.map(|found| found.message.as_str()))
+}
+
+/// Why a replica that has to leave the volume is still part of it, according to the volume's conditions.
+pub fn removal_obstacle(volume: &Volume) -> Option<&str> {
+    let conditions = &volume.status.as_ref()?.conditions;
+    let found = [CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING].map(|type_| condition::get(conditions, type_));
+    found.into_iter().flatten().next().map(|found| found.message.as_str()).or_else(|| attachment_obstacle(volume))
+}

@@ -1,0 +1,188 @@
+//! Admission of replicas and snapshots on one disk (space, rule 27; ADR 35).
+//!
+//! Each replica reserves its size and its metadata area. Every other lvol of a replica (a snapshot, a partial copy of one, a
+//! previous head) is charged the clusters that it has allocated. An operation that raises the sum of both is admitted only if the
+//! sum stays within the disk's limit.
+//!
+//! *Invariant.* Concurrent operations never exceed the limit together. An admission lists the lvols and then, under the lock, adds
+//! every grant that was outstanding at any time since before the listing began; what a grant allocated is therefore in the listing,
+//! in the grants, or in both.
+//!
+//! *When things fail.* [`AgentError::NoSpace`] names the numbers; nothing is reserved then.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use addax_api::node::reservation_limit;
+use addax_api::replica::{reserved_bytes, whole_clusters};
+use addax_proto::engine_v1 as pb;
+
+use super::{ReadyDisk, Usage};
+use crate::error::AgentError;
+use crate::rpc::Lvol;
+use crate::state::meta_lvol_name;
+
+/// How often an admission is tried while concurrent grants, which may be counted twice, keep it from succeeding.
+const ATTEMPTS: u32 = 4;
+/// Pause between these attempts. Hosts may be paused for a snapshot meanwhile.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The reservations of one disk; cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Ledger(Arc<Mutex<State>>);
+
+/// All sizes are in bytes.
+#[derive(Debug, Default)]
+struct State {
+    /// Names the disk in errors.
+    place: String,
+    /// `None` if the disk has no limit.
+    limit: Option<i64>,
+    is_measured: bool,
+    /// Lvols of others, which the limit already excludes.
+    unmanaged: BTreeSet<String>,
+    /// By replica: the name of its head's lvol, and its size.
+    replicas: BTreeMap<String, (String, i64)>,
+    /// Totals of all grants, and of those that have ended. They wrap around.
+    granted: i64,
+    released: i64,
+}
+
+/// What an operation needs.
+#[derive(Clone, Copy, Debug)]
+pub enum Claim<'a> {
+    /// The replica is created with, or expanded to, so many bytes. This stays reserved after the grant is dropped.
+    Size(&'a str, u64),
+    /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is dropped.
+    Snapshot(&'a str),
+    /// Up to so many bytes are copied into a snapshot. The grant may be smaller, but has at least one cluster.
+    Copy(u64),
+}
+
+/// Space that an operation may allocate until this is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Grant {
+    ledger: Ledger,
+    bytes: i64,
+}
+
+impl Grant {
+    /// The bytes that were granted.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.unsigned_abs()
+    }
+}
+
+impl Drop for Grant {
+    fn drop(&mut self) {
+        let mut state = self.ledger.lock();
+        state.released = state.released.wrapping_add(self.bytes);
+    }
+}
+
+fn signed(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+impl Ledger {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Derives the limit from what is reported of the disk, by the formula that the scheduler uses.
+    pub(super) fn configure(&self, node: &str, disk: &pb::Disk, usage: &Usage) {
+        let limit = disk.wish.as_ref().and_then(|wish| {
+            let percent = wish.over_provisioning_percent?.min(if disk.no_overcommit { 100 } else { u32::MAX });
+            let excluded = signed(wish.reserved_bytes.saturating_add(disk.unmanaged_bytes));
+            Some(reservation_limit(signed(disk.size_bytes), excluded, percent.into()))
+        });
+        let mut state = self.lock();
+        (state.place, state.limit, state.is_measured) = (format!("{node}/{}", disk.name), limit, disk.size_bytes > 0);
+        state.unmanaged = usage.unmanaged.iter().map(|lvol| lvol.name.clone()).collect();
+    }
+
+    /// Records a replica that exists, whatever the limit.
+    pub fn record(&self, replica: &str, head: &str, size: u64) {
+        self.lock().replicas.insert(replica.to_owned(), (head.to_owned(), signed(size)));
+    }
+
+    /// Ends the reservation of a replica.
+    pub(super) fn forget(&self, replica: &str) {
+        self.lock().replicas.remove(replica);
+    }
+
+    /// Admits an operation on the open disk.
+    ///
+    /// # Errors
+    /// [`AgentError::NoSpace`] if it would exceed the limit; others if the lvols cannot be listed.
+    pub async fn admit(&self, disk: &ReadyDisk, claim: Claim<'_>) -> Result<Grant, AgentError> {
+        let mut attempt = 1;
+        loop {
+            let (released, is_limited) = {
+                let state = self.lock();
+                (state.released, state.limit.is_some())
+            };
+            let lvols = if is_limited { disk.plane.client.lvols_of(&disk.store).await? } else { Vec::new() };
+            let (decision, is_contended) = {
+                let mut state = self.lock();
+                let concurrent = state.granted.wrapping_sub(released);
+                (state.admit(&lvols, signed(disk.cluster_bytes).max(1), concurrent, claim), concurrent > 0)
+            };
+            if decision.is_ok() || !is_contended || attempt == ATTEMPTS {
+                return decision.map(|bytes| Grant { ledger: self.clone(), bytes });
+            }
+            attempt += 1;
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
+
+impl State {
+    /// Decides about a claim, given a listing of the lvols and the bytes of concurrent grants. Returns the bytes that are granted.
+    fn admit(&mut self, lvols: &[Lvol], cluster: i64, concurrent: i64, claim: Claim<'_>) -> Result<i64, AgentError> {
+        if self.limit.is_some() && !self.is_measured {
+            return Err(AgentError::Unavailable(format!("the space of disk {} has not been measured yet", self.place)));
+        }
+        let allocated = |lvol: &Lvol| signed(lvol.num_allocated_clusters).saturating_mul(cluster);
+        let covered: BTreeSet<String> =
+            self.replicas.iter().flat_map(|(name, (head, _))| [head.clone(), meta_lvol_name(name)]).collect();
+        let charged = lvols.iter().filter(|lvol| !covered.contains(&lvol.name) && !self.unmanaged.contains(&lvol.name));
+        let snapshots = charged.map(allocated).fold(concurrent, i64::saturating_add);
+        let replicas =
+            self.replicas.values().map(|(_, size)| reserved_bytes(*size, cluster)).fold(0, i64::saturating_add);
+        let limit = self.limit.unwrap_or(i64::MAX);
+        let free = limit.saturating_sub(replicas).saturating_sub(snapshots).max(0);
+        let (what, need) = match claim {
+            Claim::Size(replica, size) => {
+                let has = self.replicas.get(replica).map_or(0, |(_, has)| reserved_bytes(*has, cluster));
+                ("the replica", reserved_bytes(signed(size), cluster) - has)
+            }
+            Claim::Snapshot(replica) => {
+                let head = self.replicas.get(replica).map(|(head, _)| head);
+                ("the snapshot", lvols.iter().find(|lvol| Some(&lvol.name) == head).map_or(0, allocated))
+            }
+            Claim::Copy(most) => (
+                "copying the snapshot",
+                whole_clusters(signed(most), cluster).min(free / cluster * cluster).max(cluster),
+            ),
+        };
+        if need > free {
+            let [need, free, limit, replicas, snapshots] =
+                [need, free, limit, replicas, snapshots].map(|bytes| bytes >> 20);
+            return Err(AgentError::NoSpace(format!(
+                "{what} needs {need} MiB on disk {}, but only {free} MiB are unreserved: of the limit of {limit} MiB, replicas \
+                 reserve {replicas} MiB and snapshots occupy {snapshots} MiB",
+                self.place
+            )));
+        }
+        if let Claim::Size(replica, size) = claim {
+            let (_, has) = self.replicas.entry(replica.to_owned()).or_insert_with(|| (replica.to_owned(), 0));
+            *has = signed(size).max(*has);
+            return Ok(0);
+        }
+        self.granted = self.granted.wrapping_add(need);
+        Ok(need)
+    }
+}

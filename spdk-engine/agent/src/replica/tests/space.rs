@@ -1,0 +1,87 @@
+//! The agent admits replicas and snapshots only within the disk's limit (rule 27).
+
+use addax_api::replica::reserved_bytes;
+use futures::future::join_all;
+
+use super::*;
+use crate::disk::Claim;
+use crate::state::MetaArea;
+
+const MIB: u64 = 1 << 20;
+
+/// A node whose disk has a limit of so many MiB.
+async fn limited(mib: u64) -> Node {
+    let node = node(false).await;
+    let mut disk = node.hub.disk("d").unwrap();
+    while disk.size_bytes == 0 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        disk = node.hub.disk("d").unwrap();
+    }
+    let (reserved_bytes, over_provisioning_percent) = (disk.size_bytes - mib * MIB, Some(100));
+    node.disks
+        .put(pb::PutDiskRequest { reserved_bytes, over_provisioning_percent, ..disk.wish.unwrap() })
+        .await
+        .unwrap();
+    node
+}
+
+async fn start(node: &Node, name: &str, mib: u64) -> Result<pb::Replica, AgentError> {
+    node.replicas.start(pb::StartReplicaRequest { name: name.to_owned(), size_bytes: mib * MIB, ..request(true) }).await
+}
+
+fn admitted<T: std::fmt::Debug>(results: &[Result<T, AgentError>]) -> usize {
+    assert!(results.iter().all(|result| matches!(result, Ok(_) | Err(AgentError::NoSpace(_)))), "{results:?}");
+    results.iter().flatten().count()
+}
+
+#[tokio::test]
+async fn rule_27_concurrent_replicas_and_expansions_stay_within_the_limit() {
+    let node = limited(35).await;
+    let names = ["v-r-1", "v-r-2", "v-r-3", "v-r-4"];
+    // Each reserves one more MiB for its metadata.
+    let created = join_all(names.map(|name| start(&node, name, 9))).await;
+    assert_eq!((admitted(&created), node.lvols().len()), (3, 6));
+    let there: Vec<String> = created.into_iter().flatten().map(|replica| replica.name).collect();
+    assert_eq!(admitted(&join_all(there.iter().map(|name| start(&node, name, 13))).await), 1);
+    node.replicas.delete(&there[0], "d").await.unwrap();
+    start(&node, "v-r-5", 9).await.unwrap();
+}
+
+#[tokio::test]
+async fn rule_27_a_snapshot_is_charged_what_its_head_has_allocated() {
+    let node = limited(25).await;
+    for name in ["v-r-1", "v-r-2"] {
+        start(&node, name, 9).await.unwrap();
+        node.replicas.promote(name, promotion(1, "e1")).await.unwrap();
+        node.with_store(|store| store.lvols.get_mut(name).unwrap().clusters = 3);
+    }
+    let (ledger, state) = (node.disks.ledger("d"), node.disks.state("d").borrow().clone());
+    let DiskState::Ready(disk) = state else { panic!("{state:?}") };
+    let snapshot = || SnapshotRequest { snapshot: Uuid::new_v4(), epoch: 1, instance: "e1".to_owned() };
+    // While one snapshot is being taken, its 3 MiB are not available to a snapshot, a copy or a replica.
+    let grant = ledger.admit(&disk, Claim::Snapshot("v-r-1")).await.unwrap();
+    let error = node.replicas.snapshot("v-r-2", snapshot()).await.unwrap_err();
+    assert!(
+        matches!(&error, AgentError::NoSpace(text) if text.contains("3 MiB on disk n/d, but only 2 MiB")),
+        "{error:?}"
+    );
+    assert_eq!(ledger.admit(&disk, Claim::Copy(64 * MIB)).await.unwrap().bytes(), 2 * MIB);
+    assert_eq!(admitted(&[start(&node, "v-r-3", 2).await]), 0);
+    drop(grant);
+    let request = snapshot();
+    node.replicas.snapshot("v-r-2", request.clone()).await.unwrap();
+    let name = state::snapshot_lvol_name("v-r-2", &request.snapshot);
+    node.with_store(|store| store.lvols.get_mut(&name).unwrap().clusters = 5);
+    assert_eq!(admitted(&[ledger.admit(&disk, Claim::Copy(MIB)).await]), 0);
+    node.replicas.delete_snapshot("v-r-2", request.snapshot).await.unwrap();
+    start(&node, "v-r-3", 4).await.unwrap();
+}
+
+#[test]
+fn the_reservation_of_a_replica_covers_its_metadata_area() {
+    let mebibytes = (0..=26).flat_map(|shift| [(1 << shift) - 1, 1 << shift, (1 << shift) + 1, 3 << shift]);
+    for size in (1..600).chain(mebibytes).filter(|mib| (1..=64 << 20).contains(mib)).map(|mib| mib * MIB) {
+        let reserved = reserved_bytes(size.try_into().unwrap(), MIB.try_into().unwrap()).unsigned_abs();
+        assert!(size + MetaArea::bytes_for(size).unwrap() <= reserved, "{size}");
+    }
+}

@@ -1,0 +1,38 @@
+//! Forced removal of a node and of a disk: both list what would be lost, and ask (rule 26).
+
+use e2e::cluster::LocalCluster;
+
+#[test]
+fn rule_26_a_lost_node_and_a_disk_are_removed_only_after_the_loss_was_confirmed() {
+    let cluster = LocalCluster::up(3).unwrap();
+    let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).map_err(|error| format!("{error:#}"));
+    run("node set node-2 --tags doomed,both").unwrap();
+    run("node set node-1 --tags both").unwrap();
+    run("volume create only --size 16MiB --replicas 1 --node-selector doomed").unwrap();
+    run("volume create data --size 16MiB --replicas 2 --node-selector both").unwrap();
+    run("node set node-3 --tags both").unwrap();
+    run("snapshot create only --name lost").unwrap();
+    run("snapshot create data --name kept").unwrap();
+    assert!(run("node rm node-2 --yes").unwrap_err().contains("its manager is running"));
+
+    cluster.kill_node("node-2").unwrap();
+    cluster.wait("only", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
+    let why = run("volume attach only --node node-1 --timeout 5").unwrap_err();
+    assert!(why.contains("does not respond") && why.contains("`addax node rm node-2`"), "{why}");
+    run("volume detach only").unwrap();
+    assert!(run("node rm node-2 --yes").unwrap_err().contains("--yes-i-lose-data node-2"));
+    let listed = run("node rm node-2 --yes-i-lose-data node-2").unwrap();
+    assert!(listed.contains("LOST") && listed.contains("lost") && !listed.contains("  kept  "), "{listed}");
+    run("volume rm only --yes").unwrap();
+    let is_complete = |found: &serde_json::Value| found["status"]["robustness"] == "healthy";
+    cluster.wait("data", "rebuilt while detached", is_complete).unwrap();
+    let copies =
+        || cluster.json(&["snapshot", "list", "data"]).unwrap()[0]["status"]["replicas"].as_object().unwrap().len();
+    cluster.wait("data", "with its snapshot on both replicas", |_| copies() == 2).unwrap();
+
+    assert!(run("disk remove node-1 disk-1").unwrap_err().contains("--force"));
+    run("disk remove node-1 disk-1 --force --yes").unwrap();
+    let why = run("disk remove node-3 disk-1 --force --yes-i-lose-data disk-1").unwrap_err();
+    assert!(why.contains("volume data has no other in-sync replica"), "{why}");
+    assert_eq!(copies(), 1);
+}
