@@ -259,6 +259,13 @@ spec:
                 - bestEffort
                 nullable: true
                 type: string
+              consistencyReason:
+                description: Why a volume has best-effort consistency.
+                enum:
+                - Raid1Engine
+                - FlushesIgnored
+                nullable: true
+                type: string
               currentState:
                 default: stopped
                 description: What is known of it.
@@ -346,11 +353,6 @@ spec:
                       - LOST
                       - ERR
                       type: string
-                    outOfSpace:
-                      description: >-
-                        Whether the replica left the in-sync set, or its rebuild ended, because its
-                        disk is full.
-                      type: boolean
                     progressPercent:
                       description: How much of a rebuild is done, 0 to 100; only while it is rebuilt.
                       format: int32

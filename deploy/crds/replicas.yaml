@@ -47,6 +47,11 @@ spec:
                   of the Volume.
                 maxLength: 63
                 type: string
+              confirmLoss:
+                description: |-
+                  Confirms that the deletion of this replica may lose snapshots that no other replica holds. `addax node rm` and
+                  `addax disk remove --force` set it after asking.
+                type: boolean
               copyOf:
                 description: >-
                   UUID of the snapshot that its data begins as, copied from replicas that have
@@ -79,6 +84,17 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              lastFailure:
+                description: Cause of the last failure; absent once the replica is in sync again.
+                nullable: true
+                properties:
+                  message:
+                    description: The error that the engine or the agent reported.
+                    type: string
+                  outOfSpace:
+                    description: Whether the replica's disk ran out of space.
+                    type: boolean
+                type: object
               lastHealthyAt:
                 description: When it last became in sync.
                 format: date-time
@@ -279,6 +295,9 @@ spec:
                     copied:
                       description: "Whether it missed the snapshot and got it whole from others: then it has it, whatever the record lists."
                       type: boolean
+                    deletionError:
+                      description: Why the last attempt to delete the snapshot from this replica failed.
+                      type: string
                   type: object
                 description: >-
                   What it has under names of snapshots, as its agent told last; whether it

@@ -490,6 +490,33 @@ spec:
                   while there is no engine the agent that carries out `spec.recovery`.
                 nullable: true
                 properties:
+                  checkpoints:
+                    additionalProperties:
+                      description: >-
+                        A position in the history of a volume, which every replica stores in its
+                        superblock.
+                      properties:
+                        epoch:
+                          description: Epoch of the engine that wrote the checkpoint.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                        sequence:
+                          description: Number of the checkpoint within the epoch.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                      required:
+                      - epoch
+                      - sequence
+                      type: object
+                    description: |-
+                      The latest checkpoint that is confirmed durable on each in-sync replica, by replica name. A replica that is found behind
+                      its entry was rolled back. Refreshed every 5 seconds while the volume is being written.
+                    maxProperties: 20
+                    type: object
                   clean:
                     description: >-
                       Whether the last engine closed the volume in order, so that all replicas in
@@ -615,6 +642,13 @@ spec:
                 enum:
                 - guaranteed
                 - bestEffort
+                nullable: true
+                type: string
+              consistencyReason:
+                description: Why a volume has best-effort consistency.
+                enum:
+                - Raid1Engine
+                - FlushesIgnored
                 nullable: true
                 type: string
               currentNodeID:

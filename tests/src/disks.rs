@@ -1,7 +1,11 @@
 //! Helpers for tests that watch and fill the disks of a local cluster. They panic on errors.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc)]
 
+use std::fs::{self, File};
+use std::io::Write;
 use std::ops::Range;
+use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nvme_wire::Status;
@@ -56,4 +60,47 @@ pub fn fill(host: &mut Namespace, mut mebibytes: Range<u64>, byte: u8) -> Option
         assert!(error.downcast_ref().is_some_and(|Refused(status)| status.is(Status::CAPACITY_EXCEEDED)), "{error:#}");
         true
     })
+}
+
+/// Runs a program that must succeed, and returns its output.
+pub fn run(program: &str, args: &[&str]) -> String {
+    let output = Command::new(program).args(args).output().unwrap();
+    assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+/// A tmpfs that is unmounted when it is dropped.
+#[derive(Debug)]
+pub struct Tmpfs(tempfile::TempDir);
+
+impl Tmpfs {
+    /// Mounts a file system of `mib` MiB. Needs root.
+    pub fn mount(mib: u32) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        run("mount", &["-t", "tmpfs", "-o", &format!("size={mib}m"), "none", directory.path().to_str().unwrap()]);
+        Self(directory)
+    }
+
+    /// Returns the mount point.
+    pub fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    /// Takes all free space.
+    pub fn fill(&self) {
+        let mut filler = File::options().create(true).append(true).open(self.path().join("filler")).unwrap();
+        let chunk = mebibyte(1);
+        while filler.write_all(&chunk).is_ok() {}
+    }
+
+    /// Returns the space that [`Self::fill`] took.
+    pub fn free(&self) {
+        fs::remove_file(self.path().join("filler")).unwrap();
+    }
+}
+
+impl Drop for Tmpfs {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(self.path()).status();
+    }
 }

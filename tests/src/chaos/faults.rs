@@ -138,7 +138,7 @@ fn engine(cluster: &LocalCluster, number: u32) -> Vec<Pid> {
     cluster.engine(&node(number)).into_iter().collect()
 }
 
-fn send(pids: &[Pid], signal: Signal) {
+pub(super) fn send(pids: &[Pid], signal: Signal) {
     for pid in pids {
         // It may have ended.
         let _ = kill(*pid, signal);

@@ -1,8 +1,8 @@
 //! A soak: a cluster with volumes under a load that judges, to which a seeded script does everything that can happen to
 //! processes, networks and disks.
 //!
-//! *Course.* Rounds. In each the script of the seed and the round's number ([`script`]) is done ([`faults`]); then all is
-//! undone, the volumes must become healthy, and memory is looked at. At the end the hosts must have seen no error and
+//! *Course.* Each round starts with an operator mishap ([`mishaps`]). The script of the seed and the round's number
+//! ([`script`]) follows ([`faults`]); then all is undone, the volumes must become healthy, and memory is looked at. At the end the hosts must have seen no error and
 //! nothing wrong, all that was written is read back, and the copies of each volume are equal on their disks.
 //!
 //! *Disks are filled* only after every block of the volumes was written once, so that a full disk takes nothing from a host
@@ -12,6 +12,7 @@
 //! line each, with the time.
 
 pub mod faults;
+pub mod mishaps;
 pub mod script;
 
 use std::collections::BTreeMap;
@@ -25,8 +26,10 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use self::faults::{Faults, node};
+use self::mishaps::{Mishap, mount_small_file_system};
 use self::script::{Fault, script};
 use crate::cluster::{Load, LocalCluster, PATIENCE, Random, Target, program_name};
+use crate::disks::Tmpfs;
 
 const NODES: u32 = 3;
 const COPIES: usize = 3;
@@ -129,6 +132,8 @@ struct Soak<'a> {
     volumes: Vec<Volume>,
     outcome: Outcome,
     began: Instant,
+    /// The file system that [`Mishap::FullFileSystem`] fills.
+    small: Tmpfs,
     _logs: tempfile::TempDir,
 }
 
@@ -136,6 +141,7 @@ impl<'a> Soak<'a> {
     /// Volumes that were written once, each with a load.
     fn begin(config: &'a Config, cluster: &'a LocalCluster) -> Result<Self> {
         let (began, logs) = (Instant::now(), tempfile::tempdir()?);
+        let small = mount_small_file_system(cluster)?;
         let mut volumes = Vec::new();
         for number in 0..config.volumes {
             let name = format!("chaos-{number}");
@@ -158,7 +164,7 @@ impl<'a> Soak<'a> {
             volumes.push(Volume { node, target, log, load: None });
         }
         let (faults, outcome) = (Faults::new(cluster), Outcome::default());
-        let mut soak = Self { config, cluster, faults, volumes, outcome, began, _logs: logs };
+        let mut soak = Self { config, cluster, faults, volumes, outcome, began, small, _logs: logs };
         soak.healthy()?;
         let (rate, time) = (config.rate.to_string(), config.time.as_secs() + 7200);
         let time = format!("{time}s");
@@ -182,6 +188,9 @@ impl<'a> Soak<'a> {
             let round = self.outcome.rounds;
             let mut random = Random::new(self.config.seed.wrapping_add(u64::from(round) << 32));
             self.tell(&format!("round {round}"));
+            let turn = self.config.seed.wrapping_add(u64::from(round)) % Mishap::ALL.len() as u64;
+            let mishap = Mishap::ALL[usize::try_from(turn)?];
+            self.suffer(mishap, &mut random).context(mishap.name())?;
             self.act(&script(&mut random, NODES, self.config.round))?;
             self.outcome.rounds += 1;
         }
@@ -229,6 +238,10 @@ impl<'a> Soak<'a> {
         Ok(())
     }
 
+    fn volume_objects(&self) -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(self.cluster.json(&["volume", "ls"])?)?)
+    }
+
     fn healthy(&mut self) -> Result<()> {
         let until = Instant::now() + HEALING;
         let is_healthy = |volume: &Value| {
@@ -238,8 +251,8 @@ impl<'a> Soak<'a> {
         };
         loop {
             self.hosts_run()?;
-            let all = self.cluster.json(&["volume", "ls"])?;
-            let sick: Vec<&Value> = all.as_array().into_iter().flatten().filter(|volume| !is_healthy(volume)).collect();
+            let all = self.volume_objects()?;
+            let sick: Vec<&Value> = all.iter().filter(|volume| !is_healthy(volume)).collect();
             if sick.is_empty() {
                 self.tell("all volumes are healthy");
                 return Ok(());

@@ -1,41 +1,10 @@
 //! Disks on file systems and block devices that fill up, grow and fail.
 
-use std::fs::{self, File};
-use std::io::Write;
 use std::process::Command;
 
 use e2e::cluster::LocalCluster;
-use e2e::disks::{MIB, connect, fill, mebibyte, until, until_status};
+use e2e::disks::{MIB, Tmpfs, connect, fill, mebibyte, run, until, until_status};
 use serde_json::json;
-
-/// Runs a program that must succeed, and returns its output.
-fn run(program: &str, args: &[&str]) -> String {
-    let output = Command::new(program).args(args).output().unwrap();
-    assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap().trim().to_owned()
-}
-
-/// A tmpfs that is unmounted when it is dropped.
-struct Tmpfs(tempfile::TempDir);
-
-impl Tmpfs {
-    fn mount(mib: u32) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        run("mount", &["-t", "tmpfs", "-o", &format!("size={mib}m"), "none", directory.path().to_str().unwrap()]);
-        Self(directory)
-    }
-
-    fn fill(&self) {
-        let mut filler = File::options().create(true).append(true).open(self.0.path().join("filler")).unwrap();
-        while filler.write_all(&[1; 4096]).is_ok() {}
-    }
-}
-
-impl Drop for Tmpfs {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(self.0.path()).status();
-    }
-}
 
 /// The disk file and the agent's state share a file system, which is filled again before every operation.
 #[test]
@@ -44,10 +13,10 @@ fn rule_27_space_can_be_freed_on_a_full_file_system() {
     let cluster = LocalCluster::up(1).unwrap();
     cluster.kill_node("node-1").unwrap();
     let state = cluster.dir().join("nodes/node-1/agent");
-    run("mv", &[state.to_str().unwrap(), tmpfs.0.path().to_str().unwrap()]);
-    std::os::unix::fs::symlink(tmpfs.0.path().join("agent"), &state).unwrap();
+    run("mv", &[state.to_str().unwrap(), tmpfs.path().to_str().unwrap()]);
+    std::os::unix::fs::symlink(tmpfs.path().join("agent"), &state).unwrap();
     cluster.up_again().unwrap();
-    let disk = tmpfs.0.path().join("disk");
+    let disk = tmpfs.path().join("disk");
     cluster.cli(&["setting", "set", "storage-minimal-available-percentage", "0"]).unwrap();
     cluster.cli(&["disk", "disable", "node-1", "disk-1"]).unwrap();
     cluster.cli(&["disk", "create", "node-1", "small", "--file", disk.to_str().unwrap(), "--size", "256MiB"]).unwrap();
@@ -81,7 +50,7 @@ fn rule_27_space_can_be_freed_on_a_full_file_system() {
     host.deallocate(0, 4 * MIB).unwrap();
     assert!(host.read(4 * MIB, MIB).unwrap() == mebibyte(1));
 
-    fs::remove_file(tmpfs.0.path().join("filler")).unwrap();
+    tmpfs.free();
     assert_eq!(fill(&mut host, 16..24, 2), None);
     until(&cluster, "node-1", "small", "Ready");
 }

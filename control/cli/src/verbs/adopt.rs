@@ -23,7 +23,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::recovery::{self, Ask};
-use super::{api, api_error, disk, explained, progress};
+use super::{api, api_error, explained, progress};
 use crate::output::{self, Format};
 
 /// Number of volumes that are adopted concurrently.
@@ -294,8 +294,8 @@ async fn search(client: &Client) -> Result<Vec<Orphan>> {
             .flat_map(|node| node.disk_status.values());
         let is_opening = disks.any(|status| {
             let is_unclaimed = |lvol: &String| lvol.strip_suffix("-meta").and_then(name::volume_of_replica).is_some();
-            condition::get(&status.conditions, CONDITION_READY).is_some_and(disk::passes)
-                || status.unmanaged.keys().any(is_unclaimed)
+            let is_settled = condition::is_true(&status.conditions, CONDITION_READY) || status.failure().is_some();
+            !is_settled || status.unmanaged.keys().any(is_unclaimed)
         });
         let managers: Vec<InstanceManager> = list(client).await?;
         let instances = managers.into_iter().filter_map(|manager| manager.status).flat_map(|status| status.instances);

@@ -1,0 +1,210 @@
+//! Operator mishaps that damage the storage of a node while hosts use it.
+//!
+//! Unlike the faults of a script, a mishap can destroy replicas. It therefore starts only when all volumes are healthy, and leaves
+//! at least one good replica of each. Every mishap ends with the documented repair, after which each node has its disk under the
+//! usual name and path.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use super::faults::{node, send};
+use super::{HEALING, NODES, Soak};
+use crate::cluster::{LocalCluster, Random};
+use crate::disks::{Tmpfs, run, show, until};
+
+/// The name of each node's disk.
+const DISK: &str = "disk-1";
+/// The node whose disk file and agent state are on a file system that can be filled.
+const SMALL_NODE: &str = "node-3";
+/// The size of that file system. It holds two disks, because an unlinked disk exists until its replicas have moved.
+const SMALL_MIB: u32 = 2048;
+/// Time for the I/O that a stopped data plane has already submitted to reach its disk file.
+const DRAIN: Duration = Duration::from_millis(500);
+
+/// A kind of mishap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mishap {
+    /// One or two nodes, or only their disks, are restored to an earlier image.
+    Rollback,
+    /// The disk file of a running node is deleted, and a new disk takes its place.
+    Unlink,
+    /// A disk file is renamed while it is open, and again while its node is down.
+    Rename,
+    /// The file system under a disk file and an agent's state fills up.
+    FullFileSystem,
+    /// An agent's state directory is deleted.
+    LostAgentState,
+}
+
+impl Mishap {
+    /// All kinds, in the order in which consecutive rounds apply them.
+    pub const ALL: [Self; 5] = [Self::Rollback, Self::Unlink, Self::Rename, Self::FullFileSystem, Self::LostAgentState];
+
+    /// The name in the report.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Rollback => "restore an earlier image",
+            Self::Unlink => "delete the disk file",
+            Self::Rename => "rename the disk file",
+            Self::FullFileSystem => "fill the file system",
+            Self::LostAgentState => "delete the agent's state",
+        }
+    }
+}
+
+/// Moves the directory of [`SMALL_NODE`] to a file system of its own.
+pub(super) fn mount_small_file_system(cluster: &LocalCluster) -> Result<Tmpfs> {
+    let (tmpfs, directory) = (Tmpfs::mount(SMALL_MIB), node_directory(cluster, SMALL_NODE));
+    let moved = tmpfs.path().join(SMALL_NODE);
+    cluster.kill_node(SMALL_NODE)?;
+    copy(&directory, &moved);
+    fs::remove_dir_all(&directory)?;
+    std::os::unix::fs::symlink(&moved, &directory)?;
+    cluster.up_again()?;
+    Ok(tmpfs)
+}
+
+impl Soak<'_> {
+    /// Applies a mishap and repairs it. After a rollback or the loss of state, the volumes may still be recovering on return.
+    pub(super) fn suffer(&mut self, mishap: Mishap, random: &mut Random) -> Result<()> {
+        let mut nodes: Vec<String> = (1..=NODES).map(node).collect();
+        random.shuffle(&mut nodes);
+        *self.outcome.faults.entry(mishap.name()).or_default() += 1;
+        match mishap {
+            Mishap::Rollback => self.roll_back(&nodes[..=usize::from(random.below(2) == 1)], random.below(2) == 1),
+            Mishap::Unlink => self.unlink(&nodes[0]),
+            Mishap::Rename => self.rename(&nodes[0]),
+            Mishap::FullFileSystem => self.fill_file_system(),
+            Mishap::LostAgentState => self.lose_agent_state(&nodes[0], random.below(2) == 1),
+        }
+    }
+
+    fn roll_back(&mut self, nodes: &[String], whole_node: bool) -> Result<()> {
+        let (cluster, images) = (self.cluster, tempfile::tempdir()?);
+        let parts = if whole_node { &["disks", "agent"][..] } else { &["disks"] };
+        self.tell(&format!("restore {parts:?} of {nodes:?} to an earlier image"));
+        let paths = |node: &str, part: &str| {
+            (node_directory(cluster, node).join(part), images.path().join(format!("{node}-{part}")))
+        };
+        for node in nodes {
+            let processes = cluster.node_processes(node);
+            send(&processes, Signal::SIGSTOP);
+            std::thread::sleep(DRAIN);
+            parts.iter().map(|part| paths(node, part)).for_each(|(live, image)| copy(&live, &image));
+            send(&processes, Signal::SIGCONT);
+        }
+        // Rule 24 lets an image pass as current until a later checkpoint is recorded. The first change may predate the image.
+        for _ in 0..2 {
+            self.healthy()?;
+            let checkpoints = |volume: &Value| volume["status"]["config"]["checkpoints"].clone();
+            let before: Vec<Value> = self.volume_objects()?.iter().map(checkpoints).collect();
+            self.wait("new checkpoints", |soak| {
+                Ok(soak.volume_objects()?.iter().zip(&before).all(|(volume, old)| checkpoints(volume) != *old))
+            })?;
+        }
+        self.healthy()?;
+        nodes.iter().try_for_each(|node| cluster.kill_node(node))?;
+        for (live, image) in nodes.iter().flat_map(|node| parts.iter().map(|part| paths(node, part))) {
+            fs::remove_dir_all(&live)?;
+            copy(&image, &live);
+        }
+        self.tell("the images are restored");
+        nodes.iter().try_for_each(|node| cluster.start_node(node))
+    }
+
+    fn unlink(&mut self, node: &str) -> Result<()> {
+        self.tell(&format!("delete the disk file of {node}"));
+        let (cluster, file) = (self.cluster, self.cluster.disk_file(node));
+        let (spare, size) = (file.with_file_name("spare"), fs::metadata(&file)?.len().to_string());
+        fs::remove_file(&file)?;
+        until(cluster, node, DISK, "DeviceUnlinked");
+        cluster.cli(&["disk", "create", node, "spare", "--file", text(&spare)?, "--size", &size])?;
+        self.wait("the replicas to leave the unlinked disk", |_| {
+            let replicas = show(cluster, node, DISK)["status"]["scheduledReplicas"].take();
+            Ok(replicas.as_object().is_none_or(serde_json::Map::is_empty))
+        })?;
+        self.healthy()?;
+        cluster.cli(&["disk", "remove", node, DISK])?;
+
+        self.tell("give the new disk the name and path of the old one");
+        cluster.cli(&["disk", "release", node, "spare"])?;
+        fs::rename(&spare, &file)?;
+        cluster.cli(&["disk", "import", node, DISK, "--file", text(&file)?])?;
+        self.healthy()
+    }
+
+    fn rename(&mut self, node: &str) -> Result<()> {
+        self.tell(&format!("rename the disk file of {node}"));
+        let (cluster, file) = (self.cluster, self.cluster.disk_file(node));
+        let renamed = file.with_file_name("renamed");
+        fs::rename(&file, &renamed)?;
+        until(cluster, node, DISK, "DeviceUnlinked");
+        cluster.cli(&["disk", "set-path", node, DISK, "--file", text(&renamed)?])?;
+        self.healthy()?;
+
+        cluster.kill_node(node)?;
+        fs::rename(&renamed, &file)?;
+        cluster.start_node(node)?;
+        until(cluster, node, DISK, "DeviceMissing");
+        cluster.cli(&["disk", "set-path", node, DISK, "--file", text(&file)?])?;
+        self.healthy()
+    }
+
+    fn fill_file_system(&mut self) -> Result<()> {
+        self.tell(&format!("fill the file system of {SMALL_NODE}"));
+        let (cluster, volume) = (self.cluster, self.volumes[0].target.volume.clone());
+        self.small.fill();
+        // Every block is allocated, so writes need new space only after a snapshot.
+        cluster.cli(&["snapshot", "create", &volume, "--name", "while-full"])?;
+        self.wait("a replica to run out of space", |soak| {
+            soak.small.fill();
+            Ok(cluster.volume(&volume)?["status"]["robustness"] == "degraded")
+        })?;
+        self.tell("a replica has run out of space");
+        cluster.cli(&["snapshot", "delete", "while-full", "--yes"])?;
+        self.small.free();
+        self.healthy()
+    }
+
+    fn lose_agent_state(&mut self, node: &str, whole_node: bool) -> Result<()> {
+        let stopped = if whole_node { "node" } else { "agent" };
+        self.tell(&format!("delete the agent's state on {node} while the {stopped} is down"));
+        if whole_node {
+            self.cluster.kill_node(node)?;
+        } else {
+            send(&self.cluster.processes_of_role(node, "agent"), Signal::SIGKILL);
+            self.wait("the agent to end", |soak| Ok(soak.cluster.processes_of_role(node, "agent").is_empty()))?;
+        }
+        fs::remove_dir_all(node_directory(self.cluster, node).join("agent"))?;
+        self.cluster.start_node(node)
+    }
+
+    /// Waits for a condition, and fails as soon as a host does.
+    fn wait(&mut self, what: &str, mut holds: impl FnMut(&Self) -> Result<bool>) -> Result<()> {
+        let deadline = Instant::now() + HEALING;
+        while !holds(self)? {
+            self.hosts_run()?;
+            ensure!(Instant::now() < deadline, "timed out waiting for {what}: {:#?}", self.volume_objects()?.first());
+            std::thread::sleep(Duration::from_millis(250));
+        }
+        Ok(())
+    }
+}
+
+fn node_directory(cluster: &LocalCluster, node: &str) -> PathBuf {
+    cluster.dir().join("nodes").join(node)
+}
+
+fn copy(from: &Path, to: &Path) {
+    run("cp", &["--archive", "--sparse=always", &from.to_string_lossy(), &to.to_string_lossy()]);
+}
+
+fn text(path: &Path) -> Result<&str> {
+    path.to_str().with_context(|| format!("path {} is not UTF-8", path.display()))
+}
