@@ -236,7 +236,7 @@ impl AgentBuilder {
             size_bytes: size,
             available_bytes: size,
             block_bytes: 4096,
-            wish: DiskWish { path: format!("/disks/{name}"), ..DiskWish::default() },
+            wish: DiskWish { path: format!("/disks/{name}"), over_provisioning: Some(100), ..DiskWish::default() },
             ..AgentDisk::default()
         };
         self.view.disks.insert(name.to_owned(), disk);
@@ -248,7 +248,6 @@ impl AgentBuilder {
         let mut known = self.disk(name, size);
         if let Some(disk) = known.view.disks.get_mut(name) {
             disk.wish.create = true;
-            disk.wish.over_provisioning = Some(100);
             disk.wish.uuid = disk.uuid.clone();
         }
         known

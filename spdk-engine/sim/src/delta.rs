@@ -112,14 +112,16 @@ impl World {
         }
     }
 
-    /// An engine opens. It compares all of a replica that has seen a later checkpoint confirmed than its members have (rule 24).
+    /// An engine compares all of a replica that has seen a later checkpoint confirmed than its members have (rule 24). This is
+    /// evaluated when it opens, and when it fences a replica, which a deposed engine may have written to until then.
     pub(crate) fn note_unconfirmed(&mut self, config: &Config) {
         let entry = |of: usize, r: usize| {
             let record = self.replicas[of].superblock()?.record;
             record.checkpoints.get(&replica_id(r)).copied().filter(|_| record.lineage == config.lineage)
         };
         let known = |r: usize| config.in_sync.iter().map(|member| entry(replica_index(member), r)).min().flatten();
-        let outside = (0..REPLICAS).filter(|r| !config.in_sync.contains(&replica_id(*r)));
+        let is_earlier = |r: &usize| self.replicas[*r].superblock().is_none_or(|s| s.record.epoch != config.epoch);
+        let outside = (0..REPLICAS).filter(|r| !config.in_sync.contains(&replica_id(*r))).filter(is_earlier);
         let ahead: Vec<usize> = outside.filter(|r| known(*r).is_none() || entry(*r, *r) > known(*r)).collect();
         ahead.into_iter().for_each(|r| self.note_unknown(Some(r)));
     }

@@ -783,6 +783,9 @@ impl World {
                 // Its agent expands a replica that is smaller than the record says.
                 self.make_room(r, self.arbiter.record.size_blocks);
             }
+            if attach.epoch == self.arbiter.record.epoch && !self.arbiter.record.in_sync.contains(&replica_id(r)) {
+                self.note_unconfirmed(&self.arbiter.record.clone());
+            }
             if let Some(conn) = attach.conn {
                 self.replicas[r].session = Some((conn, attach.from));
             }

@@ -164,17 +164,21 @@ fn io_is_counted_passes_are_traced_and_an_orphan_is_found() {
     let _ = stream.read_to_end(&mut sent);
     assert!(["addax-manager", "reconcile", "node-2"].iter().all(|word| String::from_utf8_lossy(&sent).contains(word)));
 
-    // The objects are lost, and the data is not.
+    // The objects are lost, and the data is not. A running manager would recreate the Replica objects.
     cluster.cli(&["volume", "detach", "data"]).unwrap();
-    for replica in objects.list("replicas", &json!({})) {
-        let path = format!("replicas/{}", replica["metadata"]["name"].as_str().unwrap());
-        objects.patch(&path, json!({"metadata": {"finalizers": null}}));
-        objects.delete(&path);
+    cluster.cli(&["down"]).unwrap();
+    cluster.start("apiserver", None).unwrap();
+    cluster.wait_api().unwrap();
+    for kind in ["replicas", "volumes"] {
+        for object in objects.list(kind, &json!({})) {
+            let path = format!("{kind}/{}", object["metadata"]["name"].as_str().unwrap());
+            objects.patch(&path, json!({"metadata": {"finalizers": null}}));
+            objects.delete(&path);
+        }
     }
+    cluster.up_again().unwrap();
     objects.count("orphans", json!({"spec": {"volumeName": "data", "diskID": "disk-1"}}), 3);
     let name = objects.list("orphans", &json!({}))[0]["metadata"]["name"].as_str().unwrap().to_owned();
-    objects.says(&format!("orphans/{name}"), "Kept", "InUse", "");
-    assert!(cluster.cli(&["orphan", "delete", &name]).unwrap_err().to_string().contains("names it"));
     assert_eq!(cluster.json(&["uninstall", "--delete-all-data"]).unwrap().as_array().unwrap().len(), 3);
     objects.says(&format!("orphans/{name}"), "Kept", "NoRecord", "");
     cluster.cli(&["orphan", "delete", &name]).unwrap();

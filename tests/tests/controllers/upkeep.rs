@@ -110,15 +110,13 @@ fn an_orphan_that_knows_as_much_as_the_record_stays(c: &mut Cluster) {
     c.says(O, "Kept", "AgentRefused", "refused");
 }
 
-fn an_orphan_that_the_record_names_stays_whoever_asks(c: &mut Cluster) {
+fn a_replica_object_that_the_record_names_is_recreated_from_its_disk(c: &mut Cluster) {
     c.make("v", "1", json!({}));
-    let copy = c.copy("n1");
-    let (replica, orphan) = (format!("replicas/{copy}"), format!("orphans/{copy}"));
+    let replica = format!("replicas/{}", c.copy("n1"));
     c.patch(&replica, json!({"metadata": {"finalizers": null}}));
     c.delete(&replica);
-    c.says(&orphan, "Kept", "InUse", "");
-    c.edit(&orphan, json!({"deleteData": true}));
-    c.until(&orphan, json!({"spec": {"deleteData": false}}));
+    c.says(&replica, "InstanceReady", "Running", "");
+    c.rest();
     c.data("1");
 }
 
@@ -251,7 +249,7 @@ scenarios![
     an_orphan_of_a_complete_volume_goes_by_the_setting_after_its_grace,
     an_orphan_stays_while_its_volume_lacks_copies,
     an_orphan_that_knows_as_much_as_the_record_stays,
-    an_orphan_that_the_record_names_stays_whoever_asks,
+    a_replica_object_that_the_record_names_is_recreated_from_its_disk,
     an_image_comes_to_every_node_and_goes_from_there,
     an_image_that_nodes_refuse_says_why,
     an_image_in_use_stays,

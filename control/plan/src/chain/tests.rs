@@ -1,5 +1,5 @@
 use super::*;
-use crate::build::{agent, at, failure, node, observed, replica, snapshot, volume};
+use crate::build::{agent, at, engine, failure, node, observed, replica, snapshot, volume};
 
 /// Volume `v` with copies a, b, c on n1, n2, n3. `s1` is on all of them, `s2` on a and b, and `s3`, its child, on a alone.
 fn seen() -> Observed {
@@ -72,7 +72,9 @@ fn redundancy_comes_first_and_only_those_who_have_a_snapshot_give_it() {
         seen
     };
     assert_eq!(asked(&with(&|config| config.in_sync.retain(|name| name != "c")), "c"), None);
-    assert_eq!(asked(&with(&|config| config.rebuilding.push("d".to_owned())), "c"), None);
+    let rebuilding = with(&|config| config.rebuilding.push("d".to_owned()));
+    assert_eq!(asked(&rebuilding, "c"), copy("uuid-2", "uuid-1", &["a", "b"]), "no engine runs the rebuild");
+    assert_eq!(asked(&rebuilding.with(engine("v")), "c"), None);
     let down = seen().with(replica("a", "v").on("n1", "d"));
     assert_eq!(asked(&down, "b"), None, "nobody can give it");
     assert_eq!(asked(&down, "c"), copy("uuid-2", "uuid-1", &["b"]));

@@ -114,9 +114,12 @@ fn rule_27_full_metadata_areas_fail_writes_to_other_regions_until_there_is_space
 fn rule_27_a_volume_closes_although_its_metadata_areas_are_full() {
     let mut b = opened(&["a", "b"], &[]);
     b.input(Input::Close);
-    while let Some(io) = b.ios.first().copied() {
-        b.finish(io, Ok(()));
+    // A checkpoint and the close each flush and then write metadata.
+    for _ in 0..2 {
+        while let Some(io) = b.ios.first().copied() {
+            b.finish(io, Ok(()));
+        }
+        settle_with_full(&mut b, &[0, 1]);
     }
-    settle_with_full(&mut b, &[0, 1]);
     assert!(b.closed && b.swaps.is_empty(), "the close is not recorded as clean, and no replica leaves");
 }
