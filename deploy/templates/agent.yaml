@@ -9,7 +9,7 @@ metadata: {{- include "addax.metadata" "addax-agent" | nindent 2 }}
 rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
-  - { apiGroups: [addax.io], resources: [volumes/status], verbs: [update] }
+  - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
 ---
 apiVersion: apps/v1
 kind: DaemonSet

@@ -3,7 +3,7 @@
 //!
 //! *What it is.* [`Door`] listens at the API server's address in a node's network namespace and passes bytes to and from
 //! the API server, connection by connection, on threads of its own. What goes through is encrypted; a write is known by its
-//! length, as it alone carries a whole object.
+//! length, as it alone carries a whole object. The small patches that record checkpoints are therefore never caught.
 //!
 //! *Invariants.* Nothing is lost: what is held goes on when it is released, also when the client has closed its connection
 //! meanwhile, and the server then has a while to act on it.

@@ -44,7 +44,9 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     };
     let is_complete = config.in_sync.len() >= pass.old.spec.number_of_replicas as usize;
     if is_complete || has_hosts {
-        pass.status().restore_redundancy = node.is_some();
+        // An engine can still remove a replica while it closes.
+        let is_closing = pass.status().maintenance && !has_hosts;
+        pass.status().restore_redundancy = node.is_some() || is_closing;
     }
     let ticket =
         node.map(|node_id| Ticket { type_: TicketType::Maintenance, node_id, parameters: TicketParameters::default() });

@@ -95,6 +95,9 @@ pub struct Core {
     pub(crate) checkpoints: Checkpointer,
     /// A rolled-back replica had to stay in `S`: writes wait until it is rebuilt (rule 24).
     pub(crate) writes_wait: bool,
+    /// A replica that may lack acknowledged writes had to stay in `S`. Flushes wait until it has them, because they would
+    /// otherwise make those writes durable on fewer than `minInSync` replicas (rule 1).
+    pub(crate) flushes_wait: bool,
     pub(crate) regions: Regions,
     pub(crate) pages: Pages,
     pub(crate) scrub: Scrub,
@@ -160,6 +163,7 @@ impl Core {
         let regions = wib.as_ref().map_or(0, |w| w.geometry.regions());
         let unit = wib.as_ref().map_or(u64::from(options.copy_window_blocks), |w| w.geometry.region_blocks());
         let capacity = options.max_inflight as usize + options.copy_queue_depth as usize * 2 + 1;
+        let flushes_wait = wib.is_some() && legs.iter().any(|l| l.changed);
         let writes_wait = wib.is_some() && legs.iter().any(|l| l.rolled_back && l.changed);
         let mut core = Self {
             volume: params.volume,
@@ -168,6 +172,7 @@ impl Core {
             options,
             checkpoints: Checkpointer::new(&params.config),
             writes_wait,
+            flushes_wait,
             gate: Gate::new(params.config),
             legs,
             io: IoTable::default(),

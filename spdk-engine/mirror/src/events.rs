@@ -302,6 +302,9 @@ pub enum SnapshotError {
         /// Regions left; 0 when all of the volume is copied.
         regions: u32,
     },
+    /// An in-sync replica has reconnected, and may have been restored to an image without the snapshot (rule 24).
+    #[error("a replica reconnected while the snapshot was being taken; try again")]
+    Reconnected,
     /// One at a time.
     #[error("snapshot {other} is being taken: only one at a time is allowed")]
     Busy {

@@ -84,6 +84,10 @@ impl Core {
     pub(crate) fn enter_regions(&mut self, slot: u32) -> bool {
         let Some(op) = self.host.get(slot).filter(|o| o.stage == Stage::Waiting && !o.marked) else { return true };
         let (op, lba, blocks, lock) = (op.op, op.lba, op.blocks, op.lock);
+        if op == Op::Flush && self.flushes_wait {
+            self.host.set_stage(slot, Stage::Parked);
+            return false;
+        }
         let parks = lock.is_some() && self.must_park(op, lba, blocks);
         let (Some(wib), Some(key)) = (self.wib.as_mut(), lock) else { return true };
         let range = wib.geometry.regions_of(lba, blocks);
@@ -109,6 +113,9 @@ impl Core {
     #[inline]
     pub(crate) fn must_park(&self, op: Op, lba: u64, blocks: u32) -> bool {
         let Some(wib) = self.wib.as_ref().filter(|w| w.inherited_left > 0) else { return false };
+        if op == Op::Flush {
+            return self.flushes_wait;
+        }
         let dirty = wib.touches_inherited(wib.geometry.regions_of(lba, blocks));
         if op == Op::Read { dirty && !injected!(self.options, Rule18ReadInherited) } else { dirty || self.writes_wait }
     }
@@ -119,6 +126,8 @@ impl Core {
         if let Some(key) = self.host.get(slot).and_then(|o| o.lock) {
             self.locks.unhold(key, &mut self.granted);
             self.take_granted();
+        } else {
+            self.admit(slot); // A flush has no range.
         }
     }
 

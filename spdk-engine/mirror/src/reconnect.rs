@@ -147,6 +147,7 @@ impl Core {
         }
         self.meta.carried = false;
         self.give_up_round();
+        self.interrupt_snapshot(out);
         let was_equal = self.inherited_left() == 0;
         let has_peers = self.expected.len() > 1 && !injected!(self.options, Rule24ReconnectWithoutResync);
         if !has_peers || !self.wib.as_mut().is_some_and(crate::wib::Wib::inherit_uncovered) {
@@ -157,7 +158,6 @@ impl Core {
         self.regions.reconnected.insert(id);
         // The checksums of these regions are unknown now, and a new generation voids those on the disks.
         self.advance_stamps();
-        self.interrupt_snapshot(out);
     }
 
     /// Whether the region generations of a rebuild target say what it holds. Reports a rollback.

@@ -208,7 +208,7 @@ impl Core {
         }
         regions.stalled = wib.is_crowded();
         // A close also waits for writes, which may wait for all regions.
-        let awaited = regions.delays_close || (self.writes_wait && !self.host.is_empty());
+        let awaited = regions.delays_close || (self.flushes_wait && !self.host.is_empty());
         if regions.stalled || (self.life != Life::Running && !awaited) {
             return None;
         }
@@ -381,7 +381,8 @@ impl Core {
     }
     /// Members that lacked acknowledged writes have them all.
     fn trust_changed(&mut self) {
-        (self.regions.reconnected, self.regions.delays_close, self.writes_wait) = (LegMask::EMPTY, false, false);
+        (self.regions.reconnected, self.regions.delays_close) = (LegMask::EMPTY, false);
+        (self.writes_wait, self.flushes_wait) = (false, false);
         for leg in self.legs.iter_mut().filter(|l| l.changed) {
             (leg.changed, leg.unequal, leg.rolled_back) = (false, false, false);
             self.checkpoints.wanted = true;

@@ -153,10 +153,10 @@ impl Core {
         }
     }
 
-    /// Regions need a resync after a reconnection. A snapshot that is still draining waits for that; a later one fails.
+    /// A replica has reconnected. A snapshot that is still draining waits for the resync; a later one fails.
     pub(crate) fn interrupt_snapshot(&mut self, out: &mut Vec<Action>) {
         if self.snapshot.as_ref().is_some_and(|s| s.stage != Stage::Draining) && !self.is_recording() {
-            self.end_snapshot(Err(SnapshotError::Unequal { regions: self.inherited_left() }), out);
+            self.end_snapshot(Err(SnapshotError::Reconnected), out);
         }
     }
 

@@ -11,7 +11,6 @@ use mirror_core::{LegId, Op};
 use crate::engine::{Job, LegState, Process};
 use crate::faults::MS;
 use crate::model_bug::ModelBug;
-use crate::replica::Replica;
 use crate::world::{BLOCKS, ENGINES, EngineRef, Event, REPLICAS, ToEngine, World, replica_id};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -156,8 +155,10 @@ impl World {
     /// The engine says that hosts must detach: acknowledged writes may be lost with the power of all members (rule 1).
     /// Hosts start anew and remember nothing. False when that is a violation.
     pub(crate) fn hosts_refused(&mut self, members: &[usize]) -> bool {
-        let excused = |r: &Replica| r.media.volatile && r.lost_power;
-        let spared = members.iter().find(|r| !excused(&self.replicas[**r]));
+        let lost_cache = |r: &usize| self.replicas[*r].media.volatile && self.replicas[*r].lost_power;
+        // A rolled-back member is never read (rule 24), so it does not make up for the caches that the others have lost.
+        let is_unread = |r: &usize| self.replicas[*r].past.is_known_rollback() && members.iter().any(lost_cache);
+        let spared = members.iter().find(|r| !lost_cache(r) && !is_unread(r));
         if let Some(r) = spared {
             self.fail(format!("hosts must detach although r{r} never lost anything"));
             return false;

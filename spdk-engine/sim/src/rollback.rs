@@ -47,6 +47,8 @@ pub(crate) struct Past {
     restored_to: Vec<Checkpoint>,
     /// The checkpoint of the image that it holds, until an engine writes a later one.
     pub(crate) image: Option<Checkpoint>,
+    /// An engine has reported the rollback to that image.
+    reported: bool,
     /// Its checkpoint when it was last sent a write of a host, and a write of a rebuild.
     written_at: Option<Checkpoint>,
     copied_at: Option<Checkpoint>,
@@ -56,7 +58,12 @@ impl Past {
     /// The replica goes back to this checkpoint.
     pub(crate) fn rewind(&mut self, checkpoint: Checkpoint) {
         self.restored_to.push(checkpoint);
-        self.image = Some(checkpoint);
+        (self.image, self.reported) = (Some(checkpoint), false);
+    }
+
+    /// Whether it holds an image that an engine has found out, so that it vouches for no write.
+    pub(crate) fn is_known_rollback(&self) -> bool {
+        self.image.is_some() && self.reported
     }
 }
 
@@ -151,7 +158,9 @@ impl World {
     /// An opener or a core reports a rollback.
     pub(crate) fn rollback_reported(&mut self, me: EngineRef, rollback: &Rollback) {
         self.outcome.rollbacks_reported += 1;
-        if !self.replicas[replica_index(&rollback.replica)].past.restored_to.contains(&rollback.found) {
+        let past = &mut self.replicas[replica_index(&rollback.replica)].past;
+        past.reported |= past.image == Some(rollback.found);
+        if !past.restored_to.contains(&rollback.found) {
             self.fail(format!("{me:?} reports a rollback that never happened: {rollback}"));
         }
     }

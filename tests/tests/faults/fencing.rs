@@ -67,7 +67,7 @@ fn a_copy_that_missed_acknowledged_writes_serves_nobody_even_when_it_is_alone() 
     assert_eq!(alone["status"]["robustness"], "faulted", "{alone:#}");
     let why = condition(&alone, "ReplicasReady");
     assert_eq!(why["status"], "False", "{alone:#}");
-    assert!(why["message"].as_str().unwrap().contains("no copy that has every acknowledged write"), "{why:#}");
+    assert!(why["message"].as_str().unwrap().contains("no in-sync replica can be reached"), "{why:#}");
     assert_eq!(record(&alone)["inSync"], record(&before)["inSync"], "{alone:#}");
     let there = Target { address: target.address.replace("127.0.0.1", "127.0.0.2"), ..target };
     let done = there.verify(&log, &["--phase", "check", "--written-only", "--bs", "64k"]).unwrap().finish().unwrap();

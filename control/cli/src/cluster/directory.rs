@@ -32,7 +32,8 @@ const OWN_PATHS: &[&str] = &[
     "nodes/@{,/agent,/disks}",
     "nodes/@/disks/{disk-1,.disk-1.addax-new}",
     "nodes/@/agent/data-plane.{pid,pid.new,log,log.1}",
-    "nodes/@/agent/{disks,engines,image}.{a,b}",
+    "nodes/@/agent/{disks,engines,image}.{a,b}{,.new}",
+    "nodes/@/agent/reserved-space",
     "nodes/@/agent/{images,isolated,replicas}{,/*}",
 ];
 

@@ -17,7 +17,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use kube::api::{Api, ApiResource, DynamicObject, PostParams};
+use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams, PostParams};
 use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -147,15 +147,19 @@ impl KubeArbiter {
 impl KubeArbiter {
     /// One attempt to record checkpoints; `None` after a conflict with another writer of the object.
     async fn record_checkpoints_once(&self, volume: &str, of: &Config) -> Option<Concluded> {
-        let Ok((mut object, current)) = self.get(volume).await else { return Some(Concluded::Unknown) };
+        let Ok((object, current)) = self.get(volume).await else { return Some(Concluded::Unknown) };
         let next = match judge_checkpoints(&current, of) {
             Judgement::Done => return Some(Concluded::Done),
             Judgement::Refuse => return Some(Concluded::Refused),
             Judgement::Write(next) => next,
         };
-        object.data["status"]["config"]["checkpoints"] = json!(config_to_record(&next).checkpoints);
+        // This update is frequent, so it sends only what changes. The resource version makes it a compare-and-swap.
+        let patch = json!({
+            "metadata": {"resourceVersion": object.metadata.resource_version},
+            "status": {"config": {"checkpoints": config_to_record(&next).checkpoints}},
+        });
         let _turn = self.turns.acquire().await;
-        match self.volumes.replace_status(volume, &PostParams::default(), &object).await {
+        match self.volumes.patch_status(volume, &PatchParams::default(), &Patch::Merge(patch)).await {
             Ok(_) => Some(Concluded::Done),
             Err(kube::Error::Api(status)) if status.code == 409 => None,
             Err(error) => {

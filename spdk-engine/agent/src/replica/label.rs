@@ -58,16 +58,21 @@ impl Owner {
         let client = &disk.plane.client;
         let lvols = client.lvols_of(&disk.store).await?;
         let meta_name = meta_lvol_name(&self.name);
-        let label = match lvols.iter().find(|lvol| lvol.name == meta_name).filter(|_| disk.plane.has_labels()) {
+        let meta = lvols.iter().find(|lvol| lvol.name == meta_name);
+        let was_opened = match meta {
+            Some(meta) => restore::was_opened(disk, meta).await?,
+            None => false,
+        };
+        let label = match meta.filter(|_| disk.plane.has_labels()) {
             Some(meta) => client.addax_lvol_get_label(&meta.uuid).await?,
             None => String::new(),
         };
         let label = Some(label).filter(|text| !text.is_empty());
         let label = label.and_then(|text| state::parse_record(&self.name, text.as_bytes()));
         let cached = self.record.as_ref().filter(|record| record.lvstore == disk.store);
-        let mut record = match restore::choose(cached, label.as_ref(), &lvols) {
+        let mut record = match restore::choose(cached, label.as_ref(), &lvols, was_opened) {
             Some(record) => record.clone(),
-            None => match restore::derive(disk, &self.name, label.as_ref().or(cached), &lvols).await? {
+            None => match restore::derive(disk, &self.name, label.as_ref().or(cached), &lvols, was_opened).await? {
                 Some(record) => record,
                 None => return Ok(None),
             },

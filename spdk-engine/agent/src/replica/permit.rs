@@ -14,6 +14,7 @@ use addax_proto::engine_v1 as pb;
 use mirror_core::meta::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
 use mirror_core::recover::{ReplicaKnows, Report, may_delete};
 use mirror_core::{Config, ConfigNumber, Epoch, Lineage, ReplicaId};
+use uuid::Uuid;
 
 use super::invalid;
 use crate::arbiter::record_to_config;
@@ -109,10 +110,14 @@ pub(super) async fn read_superblock(
     if found.is_none_or(|bdev| bdev.uuid != lvol.to_string()) {
         return Ok(None);
     }
-    let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);
-    let bytes = plane.client.addax_mirror_read_meta(&lvol.to_string(), 0, slots).await?;
     let own = |s: &Superblock| s.replica.as_str() == replica.replica && s.volume.as_str() == replica.volume;
-    Ok(newest_superblock(&bytes).filter(own))
+    Ok(superblock_of(disk, lvol).await?.filter(own))
+}
+
+/// The newest superblock in a meta lvol. Only `addax-engine` can read it.
+pub(super) async fn superblock_of(disk: &ReadyDisk, meta: Uuid) -> Result<Option<Superblock>, AgentError> {
+    let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);
+    Ok(newest_superblock(&disk.plane.client.addax_mirror_read_meta(&meta.to_string(), 0, slots).await?))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use addax_api::description::{SnapshotDescription, VolumeDescription};
 use addax_api::name;
 use uuid::Uuid;
 
+use super::permit::superblock_of;
 use crate::disk::{CLUSTER_BYTES, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::{Kin, Lvol};
@@ -47,7 +48,7 @@ fn heads<'a>(replica: &str, lvols: &'a [Lvol]) -> BTreeMap<String, &'a Lvol> {
 }
 
 /// Whether the lvols show that the replica has changed since the record was written, or that the disk does not hold it.
-fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol]) -> bool {
+fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol], was_opened: bool) -> bool {
     let find = |name: &str| lvols.iter().find(|lvol| lvol.name == name);
     let is_written = |lvol: Option<&Lvol>| lvol.is_some_and(|lvol| lvol.num_allocated_clusters > 0);
     let meta = find(&meta_lvol_name(&record.replica));
@@ -55,7 +56,7 @@ fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol]) -> bool {
         return meta.is_some();
     }
     let began_empty = record.source.is_none() && record.foreign.is_none();
-    let was_used = is_written(meta) || (meta.is_some() && began_empty && is_written(find(record.data_name())));
+    let was_used = was_opened || (meta.is_some() && began_empty && is_written(find(record.data_name())));
     let is_unknown = |head: &&Lvol| {
         let spare = record.heads.iter().find(|spare| spare.lvol_name == head.name);
         let was_served = |spare: &SpareHead| !spare.left && !record.head_unconfirmed && is_written(Some(head));
@@ -67,6 +68,18 @@ fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol]) -> bool {
         || !lvols.iter().any(|lvol| is_own(&lvol.name))
 }
 
+/// Whether an engine has written to a replica's meta lvol.
+///
+/// # Errors
+/// When the meta lvol cannot be read.
+pub(super) async fn was_opened(disk: &ReadyDisk, meta: &Lvol) -> Result<bool, AgentError> {
+    // `addax-engine` allocates a meta lvol when it is created, so there only a superblock shows that it was written.
+    if meta.num_allocated_clusters == 0 || !disk.plane.has_mirror() {
+        return Ok(meta.num_allocated_clusters > 0);
+    }
+    Ok(superblock_of(disk, meta.uuid).await?.is_some())
+}
+
 /// The record that describes the lvols; `None` if neither does.
 ///
 /// The label wins over a newer cached record that was also written as a label, because the disk has then been restored from an
@@ -75,10 +88,14 @@ pub(super) fn choose<'a>(
     cached: Option<&'a ReplicaRecord>,
     label: Option<&'a ReplicaRecord>,
     lvols: &[Lvol],
+    was_opened: bool,
 ) -> Option<&'a ReplicaRecord> {
     let age = |record: &ReplicaRecord| (record.promoted_epoch, record.sequence);
     let is_ahead = |cached: &&ReplicaRecord| !cached.labeled && label.is_none_or(|label| age(cached) > age(label));
-    [cached.filter(is_ahead), label, cached].into_iter().flatten().find(|record| !is_outdated(record, lvols))
+    [cached.filter(is_ahead), label, cached]
+        .into_iter()
+        .flatten()
+        .find(|record| !is_outdated(record, lvols, was_opened))
 }
 
 /// Adds to a restored record what only this node knows, and drops what the lvols contradict.
@@ -100,6 +117,7 @@ pub(super) async fn derive(
     replica: &str,
     outdated: Option<&ReplicaRecord>,
     lvols: &[Lvol],
+    was_opened: bool,
 ) -> Result<Option<ReplicaRecord>, AgentError> {
     let meta_name = meta_lvol_name(replica);
     let meta = lvols.iter().find(|lvol| lvol.name == meta_name);
@@ -129,7 +147,8 @@ pub(super) async fn derive(
         epoch: 0,
         left: false,
     };
-    let was_used = lvols.iter().any(|lvol| is_own(&lvol.name) && (lvol.num_allocated_clusters > 0 || lvol.is_snapshot));
+    let mut own = lvols.iter().filter(|lvol| is_own(&lvol.name) && lvol.uuid != meta.uuid);
+    let was_used = was_opened || own.any(|lvol| lvol.num_allocated_clusters > 0 || lvol.is_snapshot);
     Ok(Some(ReplicaRecord {
         replica: replica.to_owned(),
         volume: volume.to_owned(),

@@ -184,12 +184,16 @@ fn rule_01_strict_mode_makes_a_changed_member_equal_before_it_serves() {
     core.back(0);
     core.back(1);
     assert!(named(&mut core).contains(&(0, String::new())), "until it is equal it may lack something");
+    let flush = core.host(mirror_core::Op::Flush, 0, 0);
+    assert!(core.ios_of(flush).is_empty(), "a flush waits until a has the writes that it covers");
     let copied: Vec<u32> = core.copies().iter().map(|io| io.leg.0).collect();
     assert!(!copied.is_empty() && copied.iter().all(|leg| *leg == 1), "read from b alone: {copied:?}");
     core.settle_io();
     assert_eq!(core.result_of(r), Some(Ok(())));
     assert_eq!(core.core.status().inherited_regions, 0);
     assert!(named(&mut core).contains(&(0, "a2".to_owned())));
+    core.settle_io();
+    assert_eq!(core.result_of(flush), Some(Ok(())));
     for _ in 0..4 {
         let r = core.read(9, 1);
         core.settle_io();

@@ -121,20 +121,28 @@ const CONFIG_FILES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Everything that must not change: what the command line shows, and all objects. What a disk has free is left out, since
-/// others on the machine use it too; and with it the versions of the objects that tell it.
+/// Everything that must not change: what the command line shows, and all objects, without the fields that follow a host's writes.
 fn state(cluster: &LocalCluster, api: &Api) -> Value {
     let mut state = json!({ "cli": cluster.json(&["volume", "ls"]).unwrap() });
     for kind in KINDS {
-        let mut items = api.get(&format!("{}/{kind}", manifests::ROOT))["items"].take();
-        for item in items.as_array_mut().unwrap() {
-            let Some(disks) = item["status"]["diskStatus"].as_object_mut() else { continue };
-            disks.values_mut().for_each(|disk| disk["storageAvailable"] = Value::Null);
-            item["metadata"]["resourceVersion"] = Value::Null;
-        }
-        state[kind] = items;
+        state[kind] = api.get(&format!("{}/{kind}", manifests::ROOT))["items"].take();
     }
+    remove_volatile(&mut state);
     state
+}
+
+fn remove_volatile(value: &mut Value) {
+    const SPACE: [&str; 5] = ["storageAvailable", "storageUsed", "fileSystem", "usedBytes", "allocatedBytes"];
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(remove_volatile),
+        Value::Object(fields) => {
+            fields.retain(|name, _| {
+                !SPACE.contains(&name.as_str()) && name != "checkpoints" && name != "resourceVersion"
+            });
+            fields.values_mut().for_each(remove_volatile);
+        }
+        _ => {}
+    }
 }
 
 fn assert_refused(cluster: &LocalCluster, args: &[&str], words: &str) {

@@ -206,9 +206,11 @@ impl Scene {
         found
     }
 
-    /// The record as it is.
+    /// The volume with its membership record, but without the checkpoints, which advance while the host writes.
     pub fn record(&self) -> Value {
-        self.cluster.volume(&self.volume).unwrap()
+        let mut volume = self.cluster.volume(&self.volume).unwrap();
+        volume["status"]["config"].as_object_mut().and_then(|config| config.remove("checkpoints"));
+        volume
     }
 
     /// The mirror as the engine on `node-1` has it; null while there is none.

@@ -108,6 +108,19 @@ async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_st
 }
 
 #[tokio::test]
+async fn an_unused_replica_stays_fresh_although_its_meta_lvol_is_preallocated() {
+    let mut node = node(false).await;
+    node.replicas.start(request(true)).await.unwrap();
+    node.with_store(|store| {
+        store.lvols.iter_mut().for_each(|(name, lvol)| lvol.clusters = name.ends_with("-meta").into())
+    });
+    for damage in [|_: &Path| {}, lose_state] {
+        node.restart(&MemoryArbiter::default(), damage).await;
+        assert!(node.running().await.fresh);
+    }
+}
+
+#[tokio::test]
 async fn rule_25_a_restored_replica_admits_no_engine_below_the_membership_record() {
     for stock in [false, true] {
         let (mut node, _) = Node::used(stock).await;
