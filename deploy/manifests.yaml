@@ -173,7 +173,7 @@ metadata:
 rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
-  - { apiGroups: [addax.io], resources: [volumes/status], verbs: [update] }
+  - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -729,7 +729,7 @@ webhooks:
       - apiGroups: [addax.io]
         apiVersions: [v1alpha1]
         operations: [UPDATE]
-        resources: [nodes, recurringjobs, volumeattachments, volumes]
+        resources: [nodes, recurringjobs, replicas, volumeattachments, volumes]
       - apiGroups: [addax.io]
         apiVersions: [v1alpha1]
         operations: [DELETE]

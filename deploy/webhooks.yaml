@@ -42,7 +42,7 @@ webhooks:
       - apiGroups: [addax.io]
         apiVersions: [v1alpha1]
         operations: [UPDATE]
-        resources: [nodes, recurringjobs, volumeattachments, volumes]
+        resources: [nodes, recurringjobs, replicas, volumeattachments, volumes]
       - apiGroups: [addax.io]
         apiVersions: [v1alpha1]
         operations: [DELETE]

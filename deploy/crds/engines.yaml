@@ -366,6 +366,55 @@ spec:
                 description: Its view of each replica.
                 maxProperties: 40
                 type: object
+              rollbacks:
+                additionalProperties:
+                  description: Evidence that a replica was restored to an earlier image.
+                  properties:
+                    confirmed:
+                      description: The later checkpoint that had been confirmed on the replica.
+                      properties:
+                        epoch:
+                          description: Epoch of the engine that wrote the checkpoint.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                        sequence:
+                          description: Number of the checkpoint within the epoch.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                      required:
+                      - epoch
+                      - sequence
+                      type: object
+                    found:
+                      description: The checkpoint in the replica's superblock; 0.0 if the superblock is missing.
+                      properties:
+                        epoch:
+                          description: Epoch of the engine that wrote the checkpoint.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                        sequence:
+                          description: Number of the checkpoint within the epoch.
+                          format: int64
+                          maximum: 9007199254740991.0
+                          minimum: 0.0
+                          type: integer
+                      required:
+                      - epoch
+                      - sequence
+                      type: object
+                  required:
+                  - confirmed
+                  - found
+                  type: object
+                description: The replicas that this engine has found rolled back, by name.
+                maxProperties: 64
+                type: object
             type: object
         required:
         - spec

@@ -275,6 +275,54 @@ spec:
               ownerID:
                 description: The node whose manager acts on this object.
                 type: string
+              rollback:
+                description: >-
+                  The latest rollback that was detected. It no longer matters once the replica
+                  has been rebuilt.
+                nullable: true
+                properties:
+                  confirmed:
+                    description: The later checkpoint that had been confirmed on the replica.
+                    properties:
+                      epoch:
+                        description: Epoch of the engine that wrote the checkpoint.
+                        format: int64
+                        maximum: 9007199254740991.0
+                        minimum: 0.0
+                        type: integer
+                      sequence:
+                        description: Number of the checkpoint within the epoch.
+                        format: int64
+                        maximum: 9007199254740991.0
+                        minimum: 0.0
+                        type: integer
+                    required:
+                    - epoch
+                    - sequence
+                    type: object
+                  found:
+                    description: The checkpoint in the replica's superblock; 0.0 if the superblock is missing.
+                    properties:
+                      epoch:
+                        description: Epoch of the engine that wrote the checkpoint.
+                        format: int64
+                        maximum: 9007199254740991.0
+                        minimum: 0.0
+                        type: integer
+                      sequence:
+                        description: Number of the checkpoint within the epoch.
+                        format: int64
+                        maximum: 9007199254740991.0
+                        minimum: 0.0
+                        type: integer
+                    required:
+                    - epoch
+                    - sequence
+                    type: object
+                required:
+                - confirmed
+                - found
+                type: object
               size:
                 description: >-
                   The largest volume that it has room for, in bytes, as its agent told last; 0

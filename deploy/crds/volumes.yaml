@@ -685,6 +685,14 @@ spec:
                   type: object
                 maxItems: 40
                 type: array
+              earlierReverts:
+                description: |-
+                  The IDs of up to 100 earlier revert requests. A request that reuses one is refused, so that applying an old manifest does
+                  not repeat a revert.
+                items:
+                  type: string
+                maxItems: 100
+                type: array
               endpoint:
                 description: Where hosts connect, while attached.
                 nullable: true

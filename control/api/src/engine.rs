@@ -164,6 +164,11 @@ pub struct EngineStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub record_old: bool,
 
+    /// The replicas that this engine has found rolled back, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 64))]
+    pub rollbacks: BTreeMap<String, crate::volume::Rollback>,
+
     /// One sentence on what it is doing or why it cannot.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,

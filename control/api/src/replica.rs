@@ -205,6 +205,10 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copying: Option<SnapshotProgress>,
 
+    /// The latest rollback that was detected. It no longer matters once the replica has been rebuilt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<crate::volume::Rollback>,
+
     /// Facts about the replica.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]

@@ -414,6 +414,12 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revert: Option<RevertStatus>,
 
+    /// The IDs of up to 100 earlier revert requests. A request that reuses one is refused, so that applying an old manifest does
+    /// not repeat a revert.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 100))]
+    pub earlier_reverts: Vec<String>,
+
     /// Whether copies hold what was written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<IntegrityStatus>,

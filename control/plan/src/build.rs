@@ -255,6 +255,7 @@ impl AgentBuilder {
 
     pub(crate) fn running_replica(mut self, name: &str, fresh: bool) -> Self {
         let replica = AgentReplica {
+            checked: None,
             volume: name.split("-r-").next().unwrap().to_owned(),
             disk: "d".to_owned(),
             state: InstanceState::Running,
@@ -284,6 +285,7 @@ impl AgentBuilder {
             engine_instance: format!("e{epoch}"),
             best_effort: None,
             record_old: false,
+            rollbacks: Default::default(),
             replica_count: None,
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),
             allowed_hosts: Vec::new(),

@@ -1,19 +1,23 @@
-//! Keeping the volume description on each replica's disk current (rule 25).
+//! Keeping the volume description on each replica's disk current, and restoring Snapshot objects from it (rule 25).
 //!
 //! *Invariants.* Only a replica that the membership record names is described, so the description on a stale replica keeps the
 //! configuration number of the time when it left. A description never loses the entry of a snapshot that the replica still holds,
 //! even if the Snapshot object is missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::description::{DESCRIPTION_BYTES_MAX, SnapshotDescription, VolumeDescription};
 use addax_api::recovery::RecordSummary;
-use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, VolumeSpec};
+use addax_api::{
+    InstanceState, LABEL_VOLUME, NAMESPACE, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time,
+    VolumeSpec, name,
+};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall};
+use crate::action::{Action, AgentCall, Object};
 use crate::observed::{AgentView, Observed, Tabled};
 use crate::volume::held;
+use crate::{hash, health, write};
 
 /// The CSI driver deletes objects by labels with this prefix, which must not happen to adopted ones.
 const CSI_LABEL_PREFIX: &str = "addax.io/csi-";
@@ -53,6 +57,82 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     Some(agent.ask(&replica.spec.node_id, call, now))
 }
 
+/// Recreates the objects of the snapshots that an in-sync replica describes and holds, as after the API server was restored from
+/// a backup. Without its object a snapshot is invisible, and nothing protects its last copy (rule 26).
+pub(crate) fn restore_snapshots(
+    observed: &Observed,
+    replica: &Replica,
+    agent: &AgentView,
+    now: Timestamp,
+) -> Vec<Action> {
+    let (name, volume) = (replica.name_any(), replica.spec.volume_name.as_str());
+    let is_settled = observed.volumes.get(volume).is_some_and(|volume| !volume.is_deleting() && held(volume).is_none());
+    let is_member = observed.config_of(volume).is_some_and(|config| config.is_in_sync(&name));
+    let seen =
+        agent.replicas.get(&name).filter(|_| is_settled && is_member && !health::is_rolled_back(observed, replica));
+    let Some((label, lvols)) = seen.and_then(|seen| seen.label.as_ref().zip(seen.snapshots.as_ref())) else {
+        return Vec::new();
+    };
+    let (description, mut names) = (VolumeDescription::parse(&label.description), BTreeSet::new());
+    // An entry without a time was derived from an lvol, which may stem from an attempt that failed.
+    let entries =
+        description.snapshots.iter().filter(|(uuid, entry)| entry.created_at.is_some() && lvols.contains_key(*uuid));
+    let restore = |(uuid, entry): (&String, &SnapshotDescription)| match find_snapshot(observed, volume, uuid) {
+        None => vec![create_snapshot(observed, volume, (uuid, entry), &mut names)],
+        Some(old) if old.spec.adopted_uuid.is_empty() || old.is_deleting() => Vec::new(),
+        Some(old) => {
+            let mut new = old.clone();
+            let status = new.status.get_or_insert_default();
+            restore_status(status, (uuid, entry), now);
+            status.replicas.entry(name.clone()).or_default();
+            write::patches(old, &new)
+        }
+    };
+    entries.flat_map(restore).collect()
+}
+
+/// The object of the volume's snapshot that has this UUID, or is being restored with it.
+pub(crate) fn find_snapshot<'a>(observed: &'a Observed, volume: &str, uuid: &str) -> Option<&'a Snapshot> {
+    observed.snapshots.of_volume(volume).find(|object| {
+        object.spec.adopted_uuid == uuid || object.status.as_ref().is_some_and(|status| status.uuid == uuid)
+    })
+}
+
+/// Creates the object of a described snapshot. It gets a generated name if its own is taken, or is among `names`.
+pub(crate) fn create_snapshot(
+    observed: &Observed,
+    volume: &str,
+    (uuid, entry): (&str, &SnapshotDescription),
+    names: &mut BTreeSet<String>,
+) -> Action {
+    let is_free = name::validate_label("", &entry.name, name::MAX_LABEL).is_ok()
+        && observed.snapshots.get(&entry.name).is_none()
+        && names.insert(entry.name.clone());
+    let name = if is_free { entry.name.clone() } else { format!("{volume}-{}", hash::suffix(&[uuid], 10)) };
+    let spec = SnapshotSpec {
+        volume: volume.to_owned(),
+        description: entry.description.clone(),
+        adopted_uuid: uuid.to_owned(),
+    };
+    let mut snapshot = Snapshot::new(&name, spec);
+    snapshot.metadata.namespace = Some(NAMESPACE.to_owned());
+    snapshot.labels_mut().insert(LABEL_VOLUME.to_owned(), volume.to_owned());
+    snapshot.labels_mut().extend(entry.labels.clone());
+    write::hold(&mut snapshot.metadata);
+    Action::Create(Box::new(Object::Snapshot(snapshot)))
+}
+
+/// Fills in the status of a restored snapshot, unless it has one.
+pub(crate) fn restore_status(status: &mut SnapshotStatus, (uuid, entry): (&str, &SnapshotDescription), now: Timestamp) {
+    if !status.is_taken() {
+        status.uuid = uuid.to_owned();
+        status.created_at = entry.created_at.clone().or(Some(Time(now)));
+        (status.tree_version, status.size) = (entry.tree_version, entry.size);
+        (status.parent, status.head, status.head_of) =
+            (entry.parent.clone(), entry.head.clone(), entry.head_of.clone());
+    }
+}
+
 /// The part of a spec that still applies in another cluster. Hosts must be allowed again, because their Secrets are not stored.
 fn lasting(spec: &VolumeSpec, size: i64) -> VolumeSpec {
     VolumeSpec {
@@ -72,7 +152,7 @@ fn lasting(spec: &VolumeSpec, size: i64) -> VolumeSpec {
 
 fn labels(object: &impl ResourceExt) -> BTreeMap<String, String> {
     let mut labels = object.labels().clone();
-    labels.retain(|key, _| !key.starts_with(CSI_LABEL_PREFIX) && key != addax_api::LABEL_VOLUME);
+    labels.retain(|key, _| !key.starts_with(CSI_LABEL_PREFIX) && key != LABEL_VOLUME);
     labels
 }
 

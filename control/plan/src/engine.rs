@@ -113,6 +113,7 @@ impl<'a> Pass<'a> {
                 status.path = seen.access.path.clone();
                 status.message = seen.message.clone();
                 status.record_old = seen.record_old;
+                status.rollbacks.clone_from(&seen.rollbacks);
                 status.consistency_reason = seen.best_effort;
                 status.consistency =
                     Some(if seen.best_effort.is_some() { Consistency::BestEffort } else { Consistency::Guaranteed });
@@ -127,6 +128,7 @@ impl<'a> Pass<'a> {
                 status.path = String::new();
                 (status.consistency, status.consistency_reason) = (None, None);
                 status.record_old = false;
+                status.rollbacks.clear();
                 status.message = String::new();
             }
         }

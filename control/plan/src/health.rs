@@ -3,13 +3,14 @@
 //! The membership record only changes while an engine runs, so it says nothing about failures of a detached volume. Every
 //! decision that counts replicas therefore combines the record with [`fault`].
 //!
-//! *Invariant.* A replica without a fault is running, on a live node, on a disk that has no lasting failure.
+//! *Invariant.* A replica without a fault is running, on a live node, on a disk that has no lasting failure, and not known to be
+//! rolled back.
 
 use std::fmt;
 
 use addax_api::node::CONDITION_READY;
 use addax_api::replica::CONDITION_INSTANCE_READY;
-use addax_api::{Condition, ConditionStatus, InstanceState, Replica, ResourceExt, condition};
+use addax_api::{Condition, ConditionStatus, DesiredState, InstanceState, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
 use crate::injected::Bug;
@@ -25,6 +26,8 @@ pub enum Cause<'a> {
     NodeDown,
     /// The disk is not ready for a reason that needs an operator; this is its `Ready` condition.
     Disk(&'a Condition),
+    /// The replica is in sync by the membership record, but its disk was restored to an earlier image (rule 24).
+    RolledBack,
     /// The agent cannot start the replica, for example because its lvol is missing.
     Failed,
     /// The replica is not running yet.
@@ -46,12 +49,22 @@ pub fn fault<'a>(observed: &'a Observed, replica: &'a Replica, now: Timestamp) -
     let cause = match (state_of(replica), disk_failure(observed, replica)) {
         _ if observed.nodes.get(node).is_none() => Cause::NodeRemoved,
         (state, _) if state == InstanceState::Unknown || !observed.is_alive(node, now) => Cause::NodeDown,
+        _ if is_rolled_back(observed, replica) => Cause::RolledBack,
         (_, Some(failure)) => Cause::Disk(failure),
         (InstanceState::Running, None) => return None,
         (InstanceState::Error, None) => Cause::Failed,
         (_, None) => Cause::Starting,
     };
     Some(Fault { replica, cause })
+}
+
+/// Whether the record still lists the checkpoint that the replica was found behind. A rebuild or a forced open replaces that
+/// checkpoint with a later one.
+pub(crate) fn is_rolled_back(observed: &Observed, replica: &Replica) -> bool {
+    let Some(rollback) = replica.status.as_ref().and_then(|status| status.rollback) else { return false };
+    let config = observed.config_of(&replica.spec.volume_name);
+    let recorded = config.and_then(|config| config.checkpoints.get(&replica.name_any()));
+    recorded.is_some_and(|recorded| rollback.found < *recorded && *recorded <= rollback.confirmed)
 }
 
 /// Returns the `Ready` condition of the replica's disk if that disk is missing, unlinked, replaced or failed.
@@ -90,6 +103,10 @@ impl Fault<'_> {
         matches!(self.cause, Cause::Disk(_)) && state_of(self.replica) == InstanceState::Running
     }
 
+    fn is_stopped(&self) -> bool {
+        self.replica.spec.desire_state == DesiredState::Stopped
+    }
+
     /// Since when the replica has been unavailable, if that is recorded.
     pub(crate) fn since(&self, observed: &Observed) -> Option<Timestamp> {
         let node = observed.nodes.get(&self.replica.spec.node_id).and_then(|node| node.status.as_ref());
@@ -107,6 +124,8 @@ impl Fault<'_> {
             Cause::Disk(_) => {
                 format!("restore the disk, or run `addax disk remove {node} {disk} --force` if it is permanently lost")
             }
+            Cause::RolledBack => "undo the restore, or bring back a good replica to rebuild it from".to_owned(),
+            Cause::Starting if self.is_stopped() => "set that field to `running`".to_owned(),
             Cause::Failed | Cause::Starting => fix_on_node(node),
         };
         format!("{self}; {remedy}")
@@ -122,6 +141,8 @@ impl fmt::Display for Fault<'_> {
             (Cause::Disk(ready), _) => {
                 write!(f, "is on a disk that is not ready ({}: {})", ready.reason, ready.message)
             }
+            (Cause::RolledBack, _) => write!(f, "was rolled back to an earlier image"),
+            (Cause::Starting, _) if self.is_stopped() => write!(f, "is stopped by its `spec.desireState`"),
             (Cause::Failed, message) => write!(f, "has failed ({message})"),
             (Cause::Starting, "") => write!(f, "is starting"),
             (Cause::Starting, message) => write!(f, "is starting ({message})"),

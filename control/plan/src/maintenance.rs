@@ -3,7 +3,7 @@
 //!
 //! *Rules.* The volume gets this module's ticket while there is work that can make progress: a snapshot, an expansion, the removal
 //! of a replica, or a rebuild. A rebuild counts if a replica is being evicted or deleted, if its disk has failed and can still be
-//! read, if earlier maintenance left a replica behind, or if offline rebuilding is enabled.
+//! read, if it was rolled back, if earlier maintenance left a replica behind, or if offline rebuilding is enabled.
 //!
 //! *Invariants.* The ticket is removed as soon as another ticket can be served, so a user waits only for the engine to close. A
 //! volume without a readable in-sync replica is not attached.
@@ -17,7 +17,7 @@ use crate::evict::{self, is_evicting};
 use crate::observed::Tabled;
 use crate::scheduler::Place;
 use crate::volume::{Pass, can_leave, expansion_needs_engine};
-use crate::{replenish, snapshot, write};
+use crate::{health, replenish, snapshot, write};
 
 /// The name of this module's ticket.
 pub(crate) const TICKET: &str = "maintenance";
@@ -69,6 +69,7 @@ fn has_work(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     let is_urgent = |replica: &Replica| config.names(&replica.name_any()) || is_evicting(pass.observed, replica);
     pass.observed.snapshots.of_volume(pass.name).any(snapshot::needs_engine)
         || expansion_needs_engine(pass)
+        || pass.in_sync(config).any(|replica| health::is_rolled_back(pass.observed, replica))
         || pass.replicas.values().any(leaves_record)
         || replenish::removable(pass, config).into_iter().any(is_urgent)
         || can_rebuild(pass, config)

@@ -286,6 +286,8 @@ pub struct AgentReplica {
     pub copying: Option<SnapshotProgress>,
     /// The state that it stores on its disk, without `volume_uuid`; `None` if its agent is too old to report it.
     pub label: Option<ReplicaLabel>,
+    /// Its checkpoint and the membership record's, as compared when its disk was last opened.
+    pub checked: Option<addax_api::volume::Rollback>,
     /// The data-plane process that exports it.
     pub data_plane_instance: String,
     /// When this manager saw it change last.
@@ -309,6 +311,8 @@ pub struct AgentEngine {
     pub best_effort: Option<addax_api::volume::ConsistencyReason>,
     /// It cannot open the volume, since a replica knows more than the record.
     pub record_old: bool,
+    /// The replicas that it has found rolled back.
+    pub rollbacks: BTreeMap<String, addax_api::volume::Rollback>,
     /// The replica count that it was given last; `None` if its agent takes none.
     pub replica_count: Option<u32>,
     /// The replicas it uses or has put out of use.

@@ -80,6 +80,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.insert(Key::new(Kind::VolumeAttachment, &engine.spec.volume_name));
                 keys.insert(Key::new(Kind::InstanceManager, &engine.spec.node_id));
                 keys.extend(rebuilds::next_in_line(observed, engine));
+                let rolled_back = engine.status.iter().flat_map(|status| status.rollbacks.keys());
+                keys.extend(rolled_back.map(|replica| Key::new(Kind::Replica, replica)));
                 let image = engine.status.as_ref().map(|status| &status.image).filter(|_| engine.spec.isolated);
                 keys.extend(image.map(|image| Key::new(Kind::EngineImage, image)));
             }

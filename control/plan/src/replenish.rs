@@ -72,7 +72,7 @@ pub(crate) fn is_in_use(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replic
     let can_join = pass.fault(replica).is_none_or(|fault| match fault.cause {
         Cause::NodeDown => is_new(replica) && pass.is_node_up(&replica.spec.node_id),
         Cause::Failed => is_new(replica),
-        Cause::Starting => true,
+        Cause::Starting | Cause::RolledBack => true,
         Cause::NodeRemoved | Cause::Disk(_) => false,
     });
     let stays = !evict::is_leaving(pass.observed, replica) && !pass.is_discarded(&name);

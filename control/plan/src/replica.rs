@@ -6,7 +6,7 @@
 //! *Invariants.* Data is made only for a replica that has never reported any and that no record names: a copy that has
 //! vanished is an error, not an empty copy. One that an operator has set aside stays until it is purged. Data is
 //! removed only after the volume's record names the replica no more, or when the volume itself is being deleted for
-//! good (consistency rule 22); without the Volume object it stays where it is, as an orphan; and while copies of other
+//! good (consistency rule 22); without the Volume object, or after a deletion with `--cascade=orphan`, it stays as an orphan; and while copies of other
 //! volumes need more of it than can go to them ([`source::keeps`]). Of snapshots is deleted what nobody can want any
 //! more ([`snapshot::unwanted`]), while the agent lists it. Those that it missed it gets from others ([`chain`]). A replica that
 //! holds the last copy of a snapshot keeps running until another replica has copied it, unless the loss is confirmed ([`loss`]).
@@ -20,11 +20,11 @@ use addax_api::replica::{
     CONDITION_DELETION_BLOCKED, CONDITION_INSTANCE_READY, REASON_NO_SPACE, ReplicaSource, SnapshotCopy,
     SnapshotProgress,
 };
-use addax_api::volume::VolumeState;
-use addax_api::{DesiredState, InstanceState, Replica, Volume};
+use addax_api::volume::{Rollback, VolumeState};
+use addax_api::{DesiredState, InstanceState, Replica, ResourceExt, Volume};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, CallTarget, DeleteBy};
+use crate::action::{Action, AgentCall, CallTarget, DeleteBy, Severity};
 use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::volume::{is_purging, removal_obstacle};
 use crate::{chain, description, health, loss, snapshot, source, write};
@@ -51,6 +51,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         }
     }
     let mut all = write::patches(old, &new);
+    all.extend(pass.rollback_event(&new));
     all.append(&mut actions);
     all
 }
@@ -107,6 +108,7 @@ impl Pass<'_> {
             };
             status.snapshots = Some(told.iter().map(copy).collect());
         }
+        status.rollback = self.latest_rollback(seen.and_then(|seen| seen.checked));
         status.copying = seen.and_then(|seen| seen.copying.clone()).or_else(|| self.failed_copy(agent));
         if let Some(seen) = seen.filter(|seen| seen.state == InstanceState::Running) {
             status.address = seen.address.clone();
@@ -143,8 +145,35 @@ impl Pass<'_> {
         if actions.iter().all(|action| !matches!(action, Action::Agent { .. })) {
             actions.extend(chain::next(self.observed, self.replica, agent, self.now));
         }
+        actions.extend(description::restore_snapshots(self.observed, self.replica, agent, self.now));
         actions.extend(description::update(self.observed, self.replica, agent, self.now));
         actions
+    }
+
+    /// The latest rollback that the agent or an engine has found, unless the agent's comparison shows that it was undone.
+    fn latest_rollback(&self, checked: Option<Rollback>) -> Option<Rollback> {
+        let engine = self.observed.engine_of(&self.replica.spec.volume_name).and_then(|engine| engine.status.as_ref());
+        let by_engine = engine.and_then(|status| status.rollbacks.get(self.name)).copied();
+        let known = self.replica.status.as_ref().and_then(|status| status.rollback);
+        let latest = [checked, by_engine, known].into_iter().flatten().filter(|one| one.found < one.confirmed);
+        latest.max_by_key(|one| one.confirmed).filter(|one| checked.is_none_or(|checked| checked.found < one.confirmed))
+    }
+
+    /// The warning about a rollback that `new` records.
+    fn rollback_event(&self, new: &Replica) -> Option<Action> {
+        let of = |replica: &Replica| replica.status.as_ref()?.rollback;
+        let Rollback { found, confirmed } = of(new).filter(|_| of(new) != of(self.replica))?;
+        let message = format!(
+            "{} was rolled back to an earlier image: it has checkpoint {found}, but {confirmed} was confirmed on it; it is not \
+             read until it has been rebuilt",
+            health::named(new)
+        );
+        Some(write::event(self.volume()?, Severity::Warning, "ReplicaRolledBack", message))
+    }
+
+    /// Whether the volume was deleted with `--cascade=orphan`, which removes the owner references of its replicas.
+    fn is_spared(&self) -> bool {
+        self.volume().is_some_and(Tabled::is_deleting) && self.replica.owner_references().is_empty()
     }
 
     /// The error with which the agent rejected the copy of a snapshot that the replica still lacks.
@@ -165,7 +194,7 @@ impl Pass<'_> {
     /// Deletes what nobody will want any more of snapshots. One that cannot be deleted now does not keep others from it.
     fn delete_snapshots(&self, agent: &AgentView) -> Vec<Action> {
         let told = agent.replicas.get(self.name).and_then(|seen| seen.snapshots.as_ref());
-        let Some(told) = told.filter(|told| !told.is_empty()) else {
+        let Some(told) = told.filter(|told| !told.is_empty() && !self.is_spared()) else {
             return Vec::new();
         };
         let unwanted = snapshot::unwanted(self.observed, &self.replica.spec.volume_name);
@@ -274,6 +303,9 @@ impl Pass<'_> {
         let Some(volume) = self.volume().filter(|volume| !volume.is_adopting()) else {
             return Removal::Keep;
         };
+        if self.is_spared() && is_being_deleted_for_good(volume) {
+            return Removal::Keep;
+        }
         if record_names(volume, self.name) && !is_being_deleted_for_good(volume) {
             let why = removal_obstacle(volume).map(|why| format!(": {why}")).unwrap_or_default();
             return Removal::Blocked("InUse", format!("volume {} still uses it{why}", self.replica.spec.volume_name));

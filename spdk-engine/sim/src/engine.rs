@@ -369,6 +369,7 @@ impl World {
                 if let Some(leg) = self.process(to).and_then(|p| p.leg_of(replica)) {
                     self.removal_asked(to, replica);
                     self.allow_departure(to, replica);
+                    self.process(to).into_iter().for_each(|process| process.space.set_removing(replica, true));
                     self.feed_core(to, Input::RemoveLeg { leg });
                 }
             }
@@ -926,7 +927,14 @@ impl World {
                     CoreEvent::ReadFailed { leg, lba, blocks, error: LegError::Corrupt } => {
                         self.refused(me, leg, lba, blocks)
                     }
-                    CoreEvent::RemoveRefused { leg } => self.removal_refused(me, leg),
+                    CoreEvent::RemoveRefused { leg } => {
+                        if let Some(process) = self.process(me)
+                            && let Some(state) = process.legs.get(&leg)
+                        {
+                            process.space.set_removing(state.replica, false);
+                        }
+                        self.removal_refused(me, leg);
+                    }
                     CoreEvent::MetaFailed { leg, .. } => {
                         if let Some(process) = self.process(me)
                             && let Some(state) = process.legs.get(&leg)

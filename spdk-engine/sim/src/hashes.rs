@@ -48,11 +48,12 @@ impl Told {
         }
     }
 
-    /// One of these members told the same of this block.
+    /// One of these members told the same of this block, and none told otherwise, as they may in a region that awaits a resync.
     fn is_known(&self, lba: u64, leg: LegId, members: &[LegId]) -> bool {
         let Some(mine) = self.values.get(&(lba, leg)) else { return false };
         let all = (lba, LegId(0))..=(lba, LegId(u32::MAX));
-        self.values.range(all).any(|((_, l), value)| members.contains(l) && value == mine)
+        let mut told = self.values.range(all).filter(|((_, l), _)| members.contains(l)).peekable();
+        told.peek().is_some() && told.all(|(_, value)| value == mine)
     }
 }
 

@@ -59,6 +59,8 @@ pub(crate) struct Evidence {
     members: BTreeSet<ReplicaId>,
     /// Replicas that rule 27 allows to leave.
     may_leave: BTreeSet<usize>,
+    /// Replicas that the manager has asked to remove.
+    removing: BTreeSet<usize>,
     /// Replicas that rejected a metadata write.
     full_metadata: BTreeSet<usize>,
 }
@@ -66,6 +68,11 @@ pub(crate) struct Evidence {
 impl Evidence {
     pub(crate) fn frozen(&mut self) {
         self.changes.values_mut().for_each(|change| change.frozen = true);
+    }
+
+    /// The manager asks to remove a replica, or the mirror has refused that.
+    pub(crate) fn set_removing(&mut self, replica: usize, removing: bool) {
+        _ = if removing { self.removing.insert(replica) } else { self.removing.remove(&replica) };
     }
 
     pub(crate) fn lost(&mut self, replica: usize) {
@@ -94,6 +101,7 @@ fn staying(process: &Process) -> (BTreeSet<usize>, usize) {
     for leg in core.status().leaving.iter().filter_map(|leg| process.legs.get(leg)) {
         members.remove(&leg.replica);
     }
+    members.retain(|member| !process.space.removing.contains(member));
     (members, core.config().members_min())
 }
 
@@ -173,6 +181,10 @@ impl World {
     pub(crate) fn note_rejected_metadata(&mut self, me: EngineRef, r: usize) {
         if let Some(process) = self.process(me) {
             process.space.full_metadata.insert(r);
+            // As with data, a rebuild target has failed even if its join is already in flight.
+            if !process.space.members.contains(&replica_id(r)) {
+                process.space.may_leave.insert(r);
+            }
         }
     }
 
@@ -221,6 +233,7 @@ impl World {
         let was_member = process.space.members.contains(&replica_id(r));
         let may_leave = process.space.may_leave.remove(&r);
         process.space.full_metadata.remove(&r);
+        process.space.set_removing(r, false);
         process.space.lost(r);
         if was_member
             && matches!(reason, DropReason::WriteFailed(LegError::NoSpace) | DropReason::MetaFailed(LegError::NoSpace))

@@ -20,6 +20,7 @@ mod operations;
 mod placement;
 mod recurring_jobs;
 mod removal;
+mod rollback;
 mod snapshots;
 mod space;
 mod upgrade;

@@ -244,6 +244,7 @@ else:
     lists()
     refused("bdev_get_bdevs", name="lvs/e")
     ok("bdev_aio_create", name="external", filename=f"{folder}/external", block_size=512, uuid=EXTERNAL_UUID)
+    client.call("bdev_wait_for_examine")
     devices("lvs/e", "lvs/f", "lvs/f1")
     lists()
 

@@ -54,20 +54,16 @@ fn rule_28_a_replica_that_gets_no_flushes_makes_the_volume_best_effort() {
 
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn rule_28_a_raid1_engine_sends_flushes_to_its_replicas() {
-    const FLUSHES: u64 = 100;
+fn rule_28_a_raid1_engine_is_best_effort_because_it_drops_flushes() {
     let cluster = cluster_with_spdk_on("node-1");
     cluster.cli(&["disk", "disable", "node-1", "disk-1"]).unwrap();
     cluster.cli(&["volume", "create", "v", "--size", "32MiB", "--replicas", "1"]).unwrap();
-    let mut host = connect(&cluster, "v");
+    connect(&cluster, "v").flush().unwrap();
     wait_for_consistency(&cluster, "bestEffort", &json!("Raid1Engine"));
-    let sent = || -> u64 {
-        let statistics = cluster.rpc("node-1", "bdev_nvme_get_transport_statistics", Value::Null).unwrap();
-        let groups = statistics["poll_groups"].as_array().unwrap().iter();
-        let transports = groups.flat_map(|group| group["transports"].as_array().unwrap());
-        transports.map(|transport| transport["submitted_requests"].as_u64().unwrap()).sum()
-    };
-    let before = sent();
-    (0..FLUSHES).for_each(|_| host.flush().unwrap());
-    assert!(sent() - before >= FLUSHES);
+    let config = cluster.rpc("node-1", "framework_get_config", json!({"name": "bdev"})).unwrap();
+    assert!(config.as_array().unwrap().iter().any(|call| call["params"]["enable_flush"] == true), "{config:#}");
+    // An array offers only what all of its first members did, and the null bdevs that reserve its spare slots cannot flush.
+    // If upstream SPDK changes this, the documentation has to change too.
+    let array = cluster.rpc("node-1", "bdev_get_bdevs", json!({"name": "v.v"})).unwrap();
+    assert_eq!(array[0]["supported_io_types"]["flush"], false);
 }

@@ -131,7 +131,7 @@ impl Run {
                 let parent = |vol| self.model.volumes.get(&vol).map(|v| v.parent);
                 matches!(parent(*vol), Some(Parent::Vol(above)) if parent(above) == Some(Parent::External))
             }
-            Call::Attribute { .. } => true,
+            Call::Attribute { .. } | Call::Rebase { .. } => true,
             Call::SetParent { vol, parent } => self.model.is_above(*vol, *parent),
             Call::Resize { vol, clusters } => *clusters > EXTERNAL_CLUSTERS && self.model.is_external(*vol),
             _ => false,

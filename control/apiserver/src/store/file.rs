@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::fcntl::{FallocateFlags, fallocate};
 use serde_json::Value;
 
 use super::{
@@ -34,6 +35,8 @@ const REWRITE_BACKOFF: Duration = Duration::from_secs(60);
 const REVISION_GAP: u64 = 1_000_000_000;
 /// The unit in which a file with unreadable sectors is read.
 const SECTOR_BYTES: usize = 4096;
+/// Space that is allocated behind the end of each file: enough for some thousand changes.
+const RESERVE_BYTES: u64 = 8 << 20;
 const EIO: i32 = 5;
 
 /// The open data file.
@@ -190,7 +193,19 @@ impl DataFile {
         self.file.sync_data().map_err(|error| StoreError::Failed(format!("syncing the data file failed: {error}")))?;
         self.good_bytes += frame.len() as u64;
         self.with_copy(|copy| copy.write_all(frame));
+        self.reserve_space();
         Ok(())
+    }
+
+    /// Allocates space behind the end of both files. They may share a file system with disk files, and when that is full, only
+    /// a change of objects can free space (rule 27). A failure loses nothing but the reserve.
+    fn reserve_space(&self) {
+        for file in [Some(&self.file), self.copy.as_ref()].into_iter().flatten() {
+            if file.metadata().is_ok_and(|meta| meta.blocks() * 512 < self.good_bytes + RESERVE_BYTES / 2) {
+                let length = (self.good_bytes + RESERVE_BYTES).cast_signed();
+                let _ = fallocate(file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, length);
+            }
+        }
     }
 
     fn undo_write(&mut self, error: &io::Error) -> StoreError {

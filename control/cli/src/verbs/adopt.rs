@@ -30,6 +30,8 @@ use crate::output::{self, Format};
 const CONCURRENCY: usize = 4;
 /// Maximum wait for disks that are still being opened and searched.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
+/// Minimum wait while nothing has been found: a disk is reported as ready a moment before its replicas are.
+const SEARCH_MIN: Duration = Duration::from_secs(3);
 const SEARCH_POLL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
@@ -285,7 +287,7 @@ where
 
 /// The orphans, once those of disks that were just imported have appeared.
 async fn search(client: &Client) -> Result<Vec<Orphan>> {
-    let (deadline, mut before) = (Instant::now() + SEARCH_TIMEOUT, None);
+    let (began, mut before) = (Instant::now(), None);
     loop {
         let nodes: Vec<Node> = list(client).await?;
         let ready = nodes.iter().filter_map(|node| node.status.as_ref());
@@ -306,7 +308,8 @@ async fn search(client: &Client) -> Result<Vec<Orphan>> {
         let known: BTreeSet<String> =
             read.map(ResourceExt::name_any).chain(replicas.iter().map(ResourceExt::name_any)).collect();
         let is_complete = !is_opening && reported.is_subset(&known) && before.as_ref() == Some(&known);
-        if is_complete || Instant::now() >= deadline {
+        if (is_complete && (!orphans.is_empty() || began.elapsed() >= SEARCH_MIN)) || began.elapsed() >= SEARCH_TIMEOUT
+        {
             return Ok(orphans);
         }
         before = Some(known);

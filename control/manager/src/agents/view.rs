@@ -8,7 +8,7 @@ use addax_api::integrity::{Damage, DamageOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
-use addax_api::volume::ConsistencyReason;
+use addax_api::volume::{Checkpoint, ConsistencyReason, Rollback};
 use addax_api::{Address, InstanceState};
 use addax_plan::observed::{
     AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DiskWish, MemberMode,
@@ -69,10 +69,18 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
             description,
             ..ReplicaLabel::default()
         }),
+        checked: replica.checked.map(rollback),
         data_plane_instance: replica.data_plane_instance,
         changed_at: now,
     };
     AgentChange::Replica(replica.name, Some(seen))
+}
+
+fn rollback(told: pb::Rollback) -> Rollback {
+    let checkpoint = |told: Option<pb::Checkpoint>| {
+        told.map(|pb::Checkpoint { epoch, sequence }| Checkpoint { epoch, sequence }).unwrap_or_default()
+    };
+    Rollback { found: checkpoint(told.found), confirmed: checkpoint(told.confirmed) }
 }
 
 fn snapshots(told: pb::ListReplicaSnapshotsResponse) -> BTreeMap<String, i64> {
@@ -102,6 +110,7 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
             (false, ignored) => ignored.then_some(ConsistencyReason::FlushesIgnored),
         },
         record_old: engine.record_old,
+        rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
         replica_count: engine.replica_count,
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         allowed_hosts: engine.allowed_hosts,

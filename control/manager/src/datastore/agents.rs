@@ -373,6 +373,7 @@ mod tests {
 
     fn replica(state: InstanceState, second: i64) -> AgentReplica {
         AgentReplica {
+            checked: None,
             volume: String::new(),
             disk: String::new(),
             size_bytes: 1 << 20,

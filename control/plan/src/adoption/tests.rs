@@ -250,3 +250,34 @@ fn a_foreign_lvol_becomes_the_only_replica_with_its_own_size() {
             && seen.snapshots.len() == 1
     );
 }
+
+#[test]
+fn rule_26_a_snapshot_that_a_restored_api_server_does_not_know_gets_its_object_back() {
+    let mut seen = cluster(3);
+    seen.snapshots = Default::default();
+    assert_eq!(run(&mut seen), []);
+    let status = seen.snapshots.get("s").unwrap().status.as_ref().unwrap();
+    assert_eq!((status.uuid.as_str(), status.replicas.len()), (SNAPSHOT, 3));
+}
+
+#[test]
+fn rule_25_a_recovery_reads_a_replica_that_is_newer_than_the_restored_record() {
+    let mut seen = cluster(3);
+    update_record(&mut seen, "l", &ALL[..2]);
+    let mut backup = seen.volumes.get("v").unwrap().clone();
+    update_record(&mut seen, "l", &ALL);
+    backup.status.as_mut().unwrap().record_in_doubt = true;
+    seen.volumes.put(std::sync::Arc::new(backup));
+    seen.replicas.remove(ALL[2]);
+    assert!(recovery(&run(&mut seen)).replicas.iter().any(|(name, _)| name == ALL[2]));
+}
+
+#[test]
+fn a_deletion_that_orphans_the_replicas_keeps_their_data_and_snapshots() {
+    let mut seen = cluster(3);
+    ALL.iter()
+        .for_each(|name| seen.edit::<addax_api::Replica>(name, |replica| replica.metadata.owner_references = None));
+    seen.edit::<Volume>("v", |volume| volume.metadata.deletion_timestamp = Some(Time(at(0))));
+    assert_eq!(run(&mut seen), []);
+    assert_eq!(ALL.map(|name| kept(&seen, name).0), ["NoRecord"; 3]);
+}

@@ -57,7 +57,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     } else if status(old).is_some_and(SnapshotStatus::is_taken) {
         pass.follow(&mut new)
     } else if !old.spec.adopted_uuid.is_empty() {
-        // The volume's plan fills in the status.
+        // The plan that has restored the object fills in its status.
         Vec::new()
     } else {
         pass.take(&mut new)

@@ -15,14 +15,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use addax_api::description::SnapshotDescription;
-use addax_api::recovery::{DiscardedReplica, RecoveryAction, RecoveryOutcome, RecoveryRequest};
+use addax_api::recovery::{DiscardedReplica, RecordSummary, RecoveryAction, RecoveryOutcome, RecoveryRequest};
 use addax_api::replica::CONDITION_INSTANCE_READY;
 use addax_api::volume::{
     CONDITION_INITIALISED, CONDITION_RECOVERY_HOLD, LvolReference, SnapshotTree, VolumeConfig, VolumeState,
 };
 use addax_api::{
-    DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaSpec, ResourceExt, Snapshot, SnapshotSpec, Time,
-    condition, name,
+    DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaSpec, ResourceExt, Snapshot, Time, condition, name,
 };
 
 use super::{Pass, recovery, state_of};
@@ -30,7 +29,7 @@ use crate::action::{Action, Object};
 use crate::adoption::{FoundReplica, FoundVolume, Role};
 use crate::observed::Tabled;
 use crate::replica::record_names;
-use crate::{hash, write};
+use crate::{description, hash, write};
 
 /// How far a forced record's epoch is above all that were found: an engine of the lost record may have raised it unseen.
 const FORCED_EPOCH_MARGIN: u64 = 1 << 16;
@@ -45,6 +44,19 @@ pub(super) fn reclaim(pass: &mut Pass<'_>) {
         (record_names(volume, &name) || is_kept(&name)) && observed.nodes.get(&orphan.spec.node_id).is_some()
     });
     FoundVolume::of(named, pass.name, "").replicas.iter().for_each(|replica| create_replica(pass, replica));
+    // A record from a backup does not name the replicas that were created since, and its recovery has to read them.
+    if let Some(config) = pass.config().cloned().filter(|_| super::held(volume).is_some()) {
+        let is_newer = |replica: &&FoundReplica<'_>| {
+            let described = &replica.description;
+            let is_ahead = |record: &RecordSummary| {
+                record.lineage == config.lineage && record.config_number > config.config_number
+            };
+            let is_newer = described.former_lineages.contains(&config.lineage) || described.record.iter().any(is_ahead);
+            is_newer && !record_names(volume, replica.name) && !is_kept(replica.name)
+        };
+        let found = FoundVolume::of(observed.orphans.of_volume(pass.name), pass.name, volume.uuid());
+        found.replicas.iter().filter(is_newer).for_each(|replica| create_replica(pass, replica));
+    }
     if let Some(config) = pass.config().filter(|_| volume.spec.adoption.is_some()) {
         let spec = &mut pass.new.spec;
         (spec.size, spec.min_in_sync) = (spec.size.max(config.size), config.min_in_sync);
@@ -227,33 +239,16 @@ fn restore_snapshots(pass: &mut Pass<'_>, found: &FoundVolume<'_>) -> Result<(),
     snapshots.sort_by_key(|(_, (entry, _))| Reverse(entry.tree_version));
     let (mut names, mut pending) = (BTreeSet::new(), 0);
     for (uuid, (entry, holders)) in snapshots {
-        let is_it = |object: &&Snapshot| {
-            object.spec.adopted_uuid == uuid || object.status.as_ref().is_some_and(|status| status.uuid == uuid)
-        };
-        let is_restored = match pass.observed.snapshots.of_volume(pass.name).find(is_it) {
+        let is_restored = match description::find_snapshot(pass.observed, pass.name, uuid) {
             Some(object) => object.is_deleting() || restore_status(pass, object, (uuid, entry), &holders),
             None => {
-                create_snapshot(pass, uuid, entry, &mut names);
+                pass.actions.push(description::create_snapshot(pass.observed, pass.name, (uuid, entry), &mut names));
                 false
             }
         };
         pending += usize::from(!is_restored);
     }
     if pending == 0 { Ok(()) } else { Err(Stop::Waiting("restoring the Snapshot objects".to_owned())) }
-}
-
-fn create_snapshot(pass: &mut Pass<'_>, uuid: &str, entry: &SnapshotDescription, names: &mut BTreeSet<String>) {
-    let is_free = name::validate_label("", &entry.name, name::MAX_LABEL).is_ok()
-        && pass.observed.snapshots.get(&entry.name).is_none()
-        && names.insert(entry.name.clone());
-    let name = if is_free { entry.name.clone() } else { format!("{}-{}", pass.name, hash::suffix(&[uuid], 10)) };
-    let (volume, description) = (pass.name.to_owned(), entry.description.clone());
-    let mut snapshot = Snapshot::new(&name, SnapshotSpec { volume, description, adopted_uuid: uuid.to_owned() });
-    snapshot.metadata = pass.meta(&name, true);
-    // Like every snapshot, it is deleted by the volume's plan and not by the garbage collector.
-    snapshot.metadata.owner_references = None;
-    snapshot.labels_mut().extend(entry.labels.clone());
-    pass.actions.push(Action::Create(Box::new(Object::Snapshot(snapshot))));
 }
 
 /// Returns whether the status is complete.
@@ -265,13 +260,7 @@ fn restore_status(
 ) -> bool {
     let mut new = old.clone();
     let status = new.status.get_or_insert_default();
-    if !status.is_taken() {
-        status.uuid = uuid.to_owned();
-        status.created_at = entry.created_at.clone().or(Some(Time(pass.now)));
-        (status.tree_version, status.size) = (entry.tree_version, entry.size);
-        (status.parent, status.head, status.head_of) =
-            (entry.parent.clone(), entry.head.clone(), entry.head_of.clone());
-    }
+    description::restore_status(status, (uuid, entry), pass.now);
     let mut is_confirmed = true;
     for holder in holders {
         let listed = pass.replicas.get(*holder).and_then(|replica| replica.status.as_ref()?.snapshots.as_ref());

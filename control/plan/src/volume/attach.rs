@@ -19,6 +19,7 @@ use addax_api::{
     DesiredState, Engine, EngineSpec, InstanceState, Replica, ReplicaAddress, ReplicaStatus, ResourceExt, condition,
     name,
 };
+use jiff::Timestamp;
 
 use super::{Pass, hosts, members, process, report, revert, state_of};
 use crate::action::{Action, Object};
@@ -27,6 +28,8 @@ use crate::{health, replenish, write};
 
 /// How long an engine's start waits for replicas that may still come, in seconds.
 const REPLICAS_GRACE_SECONDS: i64 = 10;
+/// Time in which an agent checks a disk and a failure is reported, in seconds.
+const DISK_CHECK_SECONDS: i64 = 8;
 /// How long an engine may take to open the volume before that is reported as a failure, in seconds.
 const OPEN_WITHIN_SECONDS: i64 = 10;
 /// Reason of the condition `EngineReady`: the engine cannot open the volume although its in-sync replicas are healthy.
@@ -291,7 +294,16 @@ pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replic
         other.metadata.name != replica.metadata.name && !other.is_deleting() && is_connected(other) && is_as_good
     };
     let remaining = pass.in_sync(config).filter(can_take_over).count();
-    remaining >= config.min_in_sync.max(1) as usize
+    let is_too_early = remaining == 1 && last_disk_checked_at(pass, replica).is_some_and(|due| due > pass.now);
+    remaining >= config.min_in_sync.max(1) as usize && !is_too_early
+}
+
+/// When every disk has had a health check since the deletion of a sound replica was requested. Until then the replica does not
+/// leave the data to a single other one, whose disk may have failed unnoticed just before.
+pub(super) fn last_disk_checked_at(pass: &Pass<'_>, replica: &Replica) -> Option<Timestamp> {
+    let is_sound = pass.is_healthy(replica) && !crate::evict::is_evicting(pass.observed, replica);
+    let requested = replica.metadata.deletion_timestamp.as_ref().filter(|_| is_sound)?;
+    Some(write::after(requested.0, DISK_CHECK_SECONDS))
 }
 
 fn recorded_addresses(pass: &Pass<'_>, config: &VolumeConfig) -> BTreeMap<String, ReplicaAddress> {

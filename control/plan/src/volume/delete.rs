@@ -26,6 +26,10 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
         condition::remove(&mut status.conditions, CONDITION_DELETION_BLOCKED);
         return true;
     }
+    // The garbage collector is still removing the owner references by which the replicas know that their data stays.
+    if pass.old.finalizers().iter().any(|finalizer| finalizer == "orphan") {
+        return true;
+    }
     let mut left = Vec::new();
     for replica in pass.observed.replicas.of_volume(pass.name) {
         left.push(replica.reference().name);

@@ -142,6 +142,9 @@ impl<'a> Pass<'a> {
                 self.set_condition(CONDITION_INITIALISED, true, "Recorded", "");
                 members::step(self, &config);
                 rebuild_failures::record(self, &config);
+                let leaving = self.in_sync(&config).filter_map(|replica| attach::last_disk_checked_at(self, replica));
+                let due = leaving.filter(|due| *due > self.now).min();
+                self.actions.extend(due.map(Action::RequeueAt));
                 attach::step(self, &config);
                 hosts::judge(self);
                 process::step(self);
@@ -223,7 +226,10 @@ impl<'a> Pass<'a> {
     /// Whether the replica is readable, on a working disk, and connected to the engine if there is one.
     fn is_healthy(&self, replica: &Replica) -> bool {
         let is_disconnected = self.mode(replica).is_some_and(|mode| mode.mode == Mode::LOST);
-        self.is_readable(replica) && !self.is_at_risk(replica) && !is_disconnected
+        self.is_readable(replica)
+            && !self.is_at_risk(replica)
+            && !is_disconnected
+            && !health::is_rolled_back(self.observed, replica)
     }
 
     /// The number of healthy in-sync replicas.

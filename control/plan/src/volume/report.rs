@@ -155,8 +155,13 @@ pub(super) fn no_source(pass: &Pass<'_>, config: &VolumeConfig) -> String {
     let why =
         fault.map_or_else(|| format!("replica {} was removed", config.in_sync.join(", ")), |fault| fault.with_remedy());
     let volume = pass.name;
-    let way_out = match pass.replicas.keys().find(|name| !config.is_in_sync(name)) {
-        Some(other) => format!("`addax volume force-open {volume} --replica {other}` continues from an older state"),
+    let is_older = |(name, replica): &(&String, &Replica)| {
+        !config.is_in_sync(name) || health::is_rolled_back(pass.observed, replica)
+    };
+    let way_out = match pass.replicas.iter().find(is_older) {
+        Some((other, _)) => {
+            format!("`addax volume force-open {volume} --replica {other}` continues from an older state")
+        }
         None => format!("`addax volume rm {volume}` deletes the volume"),
     };
     format!("no in-sync replica can be reached: {why}; if none will return, {way_out}")

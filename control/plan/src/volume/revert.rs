@@ -40,6 +40,8 @@ pub const TICKET: &str = "snapshot-revert";
 const WITHIN_SECONDS: i64 = 180;
 /// The pause between two attempts, in seconds.
 const PAUSE_SECONDS: i64 = 2;
+/// Length of `status.earlierReverts`.
+const EARLIER_REVERTS_MAX: usize = 100;
 
 /// Whether a revert to the snapshot is under way.
 pub(crate) fn is_reverting_to(volume: &Volume, uuid: &str) -> bool {
@@ -65,6 +67,7 @@ pub(super) fn answer(pass: &mut Pass<'_>) {
         began_at: Some(Time(pass.now)),
         ..RevertStatus::default()
     };
+    let replaced = latest.map(|latest| latest.id.clone());
     match check(pass, &request) {
         Ok(uuid) => revert.snapshot_uuid = uuid,
         Err(why) => {
@@ -73,13 +76,20 @@ pub(super) fn answer(pass: &mut Pass<'_>) {
             revert.message = why;
         }
     }
-    pass.status().revert = Some(revert);
+    let status = pass.status();
+    status.revert = Some(revert);
+    status.earlier_reverts.retain(|id| Some(id) != replaced.as_ref());
+    status.earlier_reverts.extend(replaced);
+    status.earlier_reverts.drain(..status.earlier_reverts.len().saturating_sub(EARLIER_REVERTS_MAX));
 }
 
 /// The UUID of the snapshot, or why there is no revert to it.
 fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
     if let Some(until) = request.not_after.as_ref().filter(|until| until.0 < pass.now) {
         return Err(format!("notAfter is {}: the request was meant until then, ask again", until.0));
+    }
+    if pass.old.status.as_ref().is_some_and(|status| status.earlier_reverts.contains(&request.id)) {
+        return Err(format!("id {:?} was used by an earlier request; choose a new id to revert again", request.id));
     }
     if pass.old.is_deleting() {
         return Err("the volume is being removed".to_owned());

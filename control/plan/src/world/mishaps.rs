@@ -523,3 +523,16 @@ fn an_error_of_an_agent_reaches_the_object_that_waits() {
         assert!(world.says(kind, name, type_).is_empty() && condition::get(&conditions, type_).is_none());
     }
 }
+
+#[test]
+fn rule_26_a_deleted_replica_stays_if_the_only_other_disk_has_just_failed() {
+    let mut world = plain();
+    world.declare_on("v", &["n1", "n2"], |_| {});
+    world.attach("v", "n1");
+    let good = world.data["n1"].keys().next().unwrap().clone();
+    world.delete(Kind::Replica, &good);
+    // The next health check finds the failure.
+    world.ticks(5);
+    world.set_disk("n2", MISSING);
+    assert!(world.config("v").unwrap().is_in_sync(&good));
+}

@@ -25,7 +25,7 @@ pub use self::kube::KubeArbiter;
 pub use memory::{Fault, MemoryArbiter};
 pub use record::{
     RecordParseError, block_size, checkpoint_from_api, checkpoint_to_api, config_to_mirror, config_to_record,
-    mirror_to_config, record_to_config,
+    describe_rollback, mirror_to_config, record_to_config,
 };
 
 use std::time::Duration;

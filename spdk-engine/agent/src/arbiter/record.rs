@@ -5,6 +5,7 @@
 //!
 //! *When things fail.* [`RecordParseError`] names the field and its value.
 
+use addax_proto::engine_v1 as pb;
 use mirror_core::{
     Checkpoint, Config, ConfigNumber, EngineInstance, Epoch, Head, HeadId, LastSnapshot, Lineage, ReplicaId,
     SnapshotId, Tree, TreeVersion,
@@ -160,6 +161,13 @@ pub fn mirror_to_config(mirror: &MirrorConfig) -> Result<Config, RecordParseErro
         snapshots: mirror.snapshots.clone(),
         checkpoints: mirror.checkpoints.clone(),
     })
+}
+
+/// Two checkpoints of a replica as the agent's API reports them.
+#[must_use]
+pub fn describe_rollback(rollback: addax_api::volume::Rollback) -> pb::Rollback {
+    let describe = |addax_api::volume::Checkpoint { epoch, sequence }| Some(pb::Checkpoint { epoch, sequence });
+    pb::Rollback { found: describe(rollback.found), confirmed: describe(rollback.confirmed) }
 }
 
 #[cfg(test)]

@@ -49,6 +49,8 @@ const WAIT: Duration = Duration::from_secs(2);
 const HUNG_POLLS: u32 = 3;
 /// Pause before a bad result is confirmed: a read can race with the data plane's write of the super block, and a path can fail over.
 const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
+/// A disk file that has not changed for this long is no longer being copied.
+const COPY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 const HEARTBEAT: &[u8] = b"addax-heartbeat\0";
 const CONDEMNED: &[u8] = b"addax-condemned\0";
@@ -358,13 +360,29 @@ pub(super) fn find_open(pid: i32, path: &Path, lvstore: Uuid) -> Option<PathBuf>
     found.or_else(|| (is_open || is_intact).then(|| path.to_owned()))
 }
 
-/// Refuses a device that [`Monitor::condemn`] has marked.
+/// Refuses a device that [`Monitor::condemn`] has marked. A file that was truncated while it was closed is marked here, because
+/// it would look intact again after it was extended.
 pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), Away> {
-    let read = || {
+    let mark = page(CONDEMNED, lvstore, Uuid::nil());
+    let marked_at = || {
         let device = Direct::open(path).ok()?;
-        device.read_page(heartbeat_offset(&device.layout(lvstore).ok()??)?).ok()
+        let geometry = device.layout(lvstore).ok()??;
+        let offset = heartbeat_offset(&geometry).filter(|offset| offset + PAGE_SIZE as u64 <= device.size)?;
+        // A file that is still changing may be an image that is being copied into place.
+        let is_still = device.file.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > COPY_PAUSE_MAX);
+        if device.is_file && device.size < geometry.size && is_still && device.read_page(offset).ok()? != mark {
+            device.write_page(offset, &mark).ok()?;
+        }
+        (device.read_page(offset).ok()? == mark).then_some(offset / PAGE_SIZE as u64)
     };
-    if read() == Some(page(CONDEMNED, lvstore, Uuid::nil())) { Err(overwritten(path)) } else { Ok(()) }
+    let Some(page) = marked_at() else { return Ok(()) };
+    let mut away = overwritten(path);
+    away.message += &format!(
+        ". To salvage what is left, although it may be wrong, clear the mark with \
+         `dd if=/dev/zero of={} bs={PAGE_SIZE} seek={page} count=1 conv=notrunc`",
+        path.display()
+    );
+    Err(away)
 }
 
 pub(super) fn failed(place: &Path, cause: impl std::fmt::Display) -> Away {
@@ -385,7 +403,7 @@ fn read_only(path: &Path) -> Away {
 
 pub(super) fn overwritten(place: &Path) -> Away {
     let message = format!(
-        "{} was truncated or overwritten while the disk was in use, so its content cannot be trusted, and it was closed. \
+        "{} was truncated, or overwritten while the disk was in use, so its content cannot be trusted, and it was closed. \
          Remove the disk once its replicas have been replaced, or copy a complete image of the disk over it",
         place.display()
     );
@@ -468,6 +486,20 @@ mod tests {
         assert_eq!(outcome(&mut checker), "closes: DeviceOverwritten");
         fs::write(&path, &image).unwrap();
         refuse_condemned(&path, checker.lvstore).unwrap();
+    }
+
+    #[test]
+    fn rule_26_a_closed_file_that_was_truncated_stays_refused_after_it_is_extended() {
+        let (_directory, path, checker) = disk();
+        let truncate = |modified| {
+            let file = writable(&path);
+            file.set_len(SIZE / 2).and_then(|()| file.set_modified(modified)).unwrap();
+            refuse_condemned(&path, checker.lvstore)
+        };
+        truncate(std::time::SystemTime::now() + Duration::from_secs(3600)).expect("it may be a copy in progress");
+        truncate(std::time::UNIX_EPOCH).unwrap_err();
+        writable(&path).set_len(SIZE).unwrap();
+        assert_eq!(refuse_condemned(&path, checker.lvstore).unwrap_err().reason, DISK_OVERWRITTEN);
     }
 
     #[test]

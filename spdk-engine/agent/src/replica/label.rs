@@ -47,6 +47,7 @@ impl Owner {
                     self.forget().await;
                 }
             }
+            (self.check, self.checked) = (self.start_check(), None);
         }
         if let Some(record) = self.record.clone().filter(|_| self.lacks_label()) {
             self.save(record).await?;

@@ -21,6 +21,7 @@ mod label;
 mod owner;
 mod permit;
 mod restore;
+mod rollback;
 mod snapshots;
 
 use std::collections::BTreeMap;

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use addax_api::nqn::replica_nqn;
+use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -38,7 +39,10 @@ use super::export::Lvols;
 use super::heads::{TIDY, promoted_to};
 use super::permit::{Permit, read_superblock};
 use super::snapshots::Listing;
-use super::{HeadRequest, Promotion, ReplicaContext, ReplicaWish, SnapshotRequest, export, foreign, host_nqn};
+use super::{
+    HeadRequest, Promotion, ReplicaContext, ReplicaWish, SnapshotRequest, export, foreign, host_nqn, rollback,
+};
+use crate::arbiter::describe_rollback;
 use crate::disk::{Away, CLUSTER_BYTES, Claim, DiskState, Disks, Ledger, ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::hub::Key;
@@ -93,6 +97,9 @@ pub(super) struct Owner {
     pub(super) record: Option<ReplicaRecord>,
     /// The opening of the disk with which the record was compared.
     pub(super) restored: Option<Uuid>,
+    /// The comparison of its checkpoint with the membership record that is in progress, and the result of the last one.
+    pub(super) check: Option<rollback::Check>,
+    pub(super) checked: Option<Rollback>,
     /// Whether the promoted epoch is known not to have rolled back (rule 25).
     fenced: bool,
     export: Export,
@@ -122,6 +129,8 @@ impl Owner {
             context,
             record: None,
             restored: None,
+            check: None,
+            checked: None,
             fenced: false,
             export: Export::Stopped,
             may_linger: true,
@@ -162,6 +171,10 @@ impl Owner {
                     Err(_) => return,
                 },
                 Ok(()) = self.disk_usage.changed() => self.tell(),
+                checked = rollback::result(&mut self.check) => {
+                    self.checked = checked;
+                    self.tell();
+                }
                 () = tokio::time::sleep(RETRY), if retry => self.settle().await,
                 () = tokio::time::sleep(TIDY), if has_spares => self.tidy_heads().await,
                 () = news(&mut self.copying) => self.copy_told().await,
@@ -829,6 +842,7 @@ impl Owner {
             source_snapshot: record.and_then(ReplicaRecord::began_as).map(|uuid| uuid.to_string()).unwrap_or_default(),
             copying: self.copying_now(),
             description: record.map(|record| record.description.clone()),
+            checked: self.checked.map(describe_rollback),
         }
     }
 }

@@ -39,7 +39,7 @@ pub fn ours() -> Vec<Step> {
     vec![
         Step::good("replica", replica("r1", json!({"volumeName": "v1", "size": MIB}))),
         Step::good("replica placed", change("replicas", "r1", json!({"nodeID": "n1", "diskID": "d1"}))),
-        Step::bad("replica placed anew", change("replicas", "r1", json!({"nodeID": "n2"}))),
+        Step::good("replica follows its disk", change("replicas", "r1", json!({"nodeID": "n2"}))),
         Step::bad("replica of another volume", change("replicas", "r1", json!({"volumeName": "v2"}))),
         Step::bad("replica shrunk", change("replicas", "r1", json!({"size": 1}))),
         Step::good("replica failed", change("replicas", "r1", json!({"failedAt": "2026-01-01T00:00:00Z"}))),
@@ -71,8 +71,8 @@ pub fn ours() -> Vec<Step> {
         ),
         Step::bad("node with a disk that is none", node("n2", json!({"disks": {"d1": "/dev/x"}}))),
         Step::good("node without anything", node("n3", json!({}))),
-        Step::bad("disk moved", change("nodes", "n1", json!({"disks": {"d1": {"path": "/dev/y"}}}))),
-        Step::bad("disk of another type", change("nodes", "n1", json!({"disks": {"d1": {"type": "block"}}}))),
+        Step::good("disk moved", change("nodes", "n1", json!({"disks": {"d1": {"path": "/dev/y"}}}))),
+        Step::good("disk of another type", change("nodes", "n1", json!({"disks": {"d1": {"type": "block"}}}))),
         Step::bad("disk of no type", change("nodes", "n1", json!({"disks": {"d1": {"type": "tape"}}}))),
         Step::bad("remote disk that is nowhere", change("nodes", "n1", json!({"disks": {"d2": {"type": "nvme"}}}))),
         Step::good(

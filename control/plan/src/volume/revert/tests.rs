@@ -154,6 +154,15 @@ fn what_speaks_against_it_refuses_it_for_good_and_says_what_is_allowed() {
 }
 
 #[test]
+fn a_request_from_an_old_manifest_is_not_carried_out_again() {
+    let (first, _) = step(&request(asked(), "first", "missing"), 0);
+    let (second, _) = step(&request(first, "second", "missing"), 1);
+    let (again, _) = step(&request(second, "first", "s"), 2);
+    let answer = revert(&again);
+    assert!(answer.phase == RevertPhase::Refused && answer.message.contains("an earlier request"), "{answer:?}");
+}
+
+#[test]
 fn an_attempt_that_is_over_is_followed_by_another_one_until_the_time_is_up_and_the_record_has_the_last_word() {
     let (seen, _) = step(&asked(), 0);
     let (mut seen, first) = step(&open(seen, 4, &[]), 1);

@@ -9,11 +9,12 @@
 use std::collections::BTreeSet;
 
 use addax_api::nqn::volume_nqn;
-use addax_api::volume::{Checkpoint, Rollback};
 use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 
 use super::{Open, Owner, Phase};
+use crate::arbiter::describe_rollback;
+use crate::engine::build;
 use crate::engine::frontend;
 use crate::hub::Key;
 use crate::rpc::{MirrorConfig, MirrorIntegrity, MirrorPlace};
@@ -81,6 +82,10 @@ impl Owner {
             best_effort: open.is_some_and(|open| open.device.is_best_effort()),
             flushes_ignored: open.is_some_and(|open| {
                 let is_in_sync = |replica: &String| open.config.in_sync.contains(replica);
+                // Until the mirror has been asked for its legs, the data planes of the replicas have to tell.
+                if open.legs.is_empty() {
+                    return open.planes.iter().any(|(replica, plane)| is_in_sync(replica) && build::is_stock(plane));
+                }
                 open.legs.iter().any(|leg| is_in_sync(&leg.replica) && mirror_core::ignores_flushes(&leg.instance))
             }),
             record_old: self.record_old,
@@ -125,11 +130,6 @@ fn must_detach(wish: &EngineWish) -> String {
          remember them, and are refused until they have been detached: {}",
         hosts.join(", ")
     )
-}
-
-fn describe_rollback(rollback: Rollback) -> pb::Rollback {
-    let describe = |Checkpoint { epoch, sequence }| Some(pb::Checkpoint { epoch, sequence });
-    pb::Rollback { found: describe(rollback.found), confirmed: describe(rollback.confirmed) }
 }
 
 fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {

@@ -1,0 +1,58 @@
+//! Comparing a replica's checkpoint with the membership record whenever its disk is opened (rule 24).
+//!
+//! An engine makes the same comparison. This one reveals a rollback while the volume is detached.
+//!
+//! *Invariant.* The record is read before the superblock, and a checkpoint is recorded only after it is durable. A replica that was
+//! not rolled back is therefore never found behind, whatever an engine does in between.
+//!
+//! *When things fail.* The comparison is repeated until it succeeds. It runs in the background, so no command waits for the API
+//! server. Upstream SPDK cannot read a superblock, and there nothing is compared.
+
+use std::time::Duration;
+
+use addax_api::volume::Rollback;
+use mirror_core::{Checkpoint, RecordError, ReplicaId};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::owner::Owner;
+use super::permit::read_superblock;
+use crate::arbiter::checkpoint_to_api;
+
+/// Pause before a comparison that failed is repeated.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// A comparison in progress. Its result is `None` if the record has no checkpoint for the replica.
+pub(super) type Check = AbortOnDropHandle<Option<Rollback>>;
+
+impl Owner {
+    /// Starts the comparison for a disk that has just been opened.
+    pub(super) fn start_check(&self) -> Option<Check> {
+        let (record, disk) = (self.record.clone()?, self.require_disk().ok()?);
+        let id = ReplicaId::new(&self.name).ok().filter(|_| disk.plane.has_mirror())?;
+        let arbiter = self.context.arbiter.clone();
+        Some(AbortOnDropHandle::new(tokio::spawn(async move {
+            loop {
+                match arbiter.read(&record.volume).await {
+                    Err(RecordError::Unavailable) => {}
+                    Err(_) => return None,
+                    Ok(config) => {
+                        let confirmed = checkpoint_to_api(*config.checkpoints.get(&id)?);
+                        if let Ok(superblock) = read_superblock(&disk, &record).await {
+                            let found = checkpoint_to_api(Checkpoint::of(superblock.as_ref()));
+                            return Some(Rollback { found, confirmed });
+                        }
+                    }
+                }
+                tokio::time::sleep(RETRY).await;
+            }
+        })))
+    }
+}
+
+/// Waits for the result of a comparison, and forever if none is in progress.
+pub(super) async fn result(check: &mut Option<Check>) -> Option<Rollback> {
+    let Some(running) = check else { return std::future::pending().await };
+    let found = running.await.ok().flatten();
+    *check = None;
+    found
+}
