@@ -89,12 +89,12 @@ fn report_engine(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine, st
             return;
         }
         InstanceState::Unknown => ("NodeDown", engine_error(engine)),
+        _ if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) => {
+            ("NoSource", report::no_source(pass, config))
+        }
         _ if pass.now < due => {
             pass.actions.push(Action::RequeueAt(due));
             ("Starting", format!("the engine is starting on node {}", engine.spec.node_id))
-        }
-        _ if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) => {
-            ("NoSource", report::no_source(pass, config))
         }
         _ if pass.healthy(config) < config.in_sync.len() => ("NotRunning", engine_error(engine)),
         _ => (OPEN_FAILED, engine_error(engine)),

@@ -20,7 +20,8 @@
 
 use addax_api::recovery::{self as api, RecoveryAccount, RecoveryAction, RecoveryOutcome, RecoveryRequest};
 use addax_api::volume::{
-    CONDITION_ENGINE_READY, CONDITION_INITIALISED, CONDITION_RECOVERY_HOLD, Robustness, VolumeState, VolumeStatus,
+    CONDITION_ENGINE_READY, CONDITION_INITIALISED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, Robustness,
+    VolumeState, VolumeStatus,
 };
 use addax_api::{Replica, ReplicaAddress, Time, Volume, condition};
 
@@ -369,6 +370,8 @@ fn show(pass: &mut Pass<'_>, hold: Option<&Hold>) {
     };
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
     pass.status().robustness = Robustness::Unknown;
+    // Its advice was derived from the record that is in doubt.
+    condition::remove(&mut pass.status().conditions, CONDITION_REBUILDING);
     if matches!(hold, Hold::Missing(_)) {
         pass.set_condition(CONDITION_INITIALISED, false, reason, &message);
     }

@@ -394,7 +394,13 @@ fn the_last_copies_in_sync_never_leave_the_engine() {
     let (_, after) = step(all.clone(), 0);
     assert_eq!(after.engine_of("v").unwrap().spec.replica_addresses.len(), 3);
     let one_stays = all.with(replica("a", "v").on("n1", "d").running().was_healthy(0));
-    let (_, after) = step(one_stays, 0);
+    let (_, early) = step(one_stays, 0);
+    assert_eq!(
+        early.engine_of("v").unwrap().spec.replica_addresses.len(),
+        3,
+        "the disk of a has not been checked since"
+    );
+    let (_, after) = step(early, 8);
     assert_eq!(after.engine_of("v").unwrap().spec.replica_addresses.keys().collect::<Vec<_>>(), ["a"]);
 }
 

@@ -447,7 +447,7 @@ fn an_orphan_with_the_last_copy_of_a_snapshot_is_not_deleted() {
     let mut world = with_last_copy_on_n1();
     let name = world.replica_on("n1");
     world.delete(Kind::Replica, &name);
-    world.ticks(5);
+    world.ticks(13);
     world.truth.replicas.remove(&name);
     world.ticks(3);
     let mut orphan = world.truth.orphans.get(&name).unwrap().clone();
