@@ -145,7 +145,7 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
 async fn tell_consistency(client: &Client, timeline: &Timeline) -> Result<()> {
     let volume = api::<Volume>(client).get(VOLUME).await.map_err(api_error)?;
     if let Some(reason) = volume.status.and_then(|status| status.consistency_reason) {
-        timeline.tell(&format!("consistency: bestEffort, since {}", reason.explanation()));
+        timeline.tell(format!("consistency: bestEffort, because {}", reason.explanation()));
     }
     Ok(())
 }

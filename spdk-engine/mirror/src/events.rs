@@ -182,6 +182,7 @@ pub type HostResult = Result<(), HostError>;
 
 /// Arbiter's answer to a swap.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "there is one for each membership update, and it is not stored")]
 pub enum SwapOutcome {
     /// The record is now what was proposed.
     Committed,
@@ -352,6 +353,9 @@ pub enum SnapshotError {
 /// Why the volume was not reverted. What replicas have made under the name of the new head is to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RevertError {
+    /// An in-sync replica has reconnected, and may have been restored to an image without the new head (rule 24).
+    #[error("a replica reconnected while the volume was being reverted; try again")]
+    Reconnected,
     /// Hosts use the volume.
     #[error("{commands} commands of hosts are under way: no host may be attached")]
     HostsActive {

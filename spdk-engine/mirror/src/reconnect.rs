@@ -148,6 +148,7 @@ impl Core {
         self.meta.carried = false;
         self.give_up_round();
         self.interrupt_snapshot(out);
+        self.interrupt_revert(out);
         let was_equal = self.inherited_left() == 0;
         let has_peers = self.expected.len() > 1 && !injected!(self.options, Rule24ReconnectWithoutResync);
         if !has_peers || !self.wib.as_mut().is_some_and(crate::wib::Wib::inherit_uncovered) {

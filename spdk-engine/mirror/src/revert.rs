@@ -146,6 +146,13 @@ impl Core {
         }
     }
 
+    /// A replica has reconnected, so what it has prepared may be gone.
+    pub(crate) fn interrupt_revert(&mut self, out: &mut Vec<Action>) {
+        if self.revert_keeps_joiners_out() && !self.is_recording_revert() {
+            self.end_revert(RevertError::Reconnected, out);
+        }
+    }
+
     /// The swap that records it is under way.
     fn is_recording_revert(&self) -> bool {
         self.revert.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == SwapReason::Revert)

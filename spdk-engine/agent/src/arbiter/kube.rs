@@ -53,6 +53,7 @@ impl std::fmt::Debug for KubeArbiter {
 }
 
 /// What came of one attempt to write.
+#[allow(clippy::large_enum_variant, reason = "it is returned once per request, and never stored")]
 enum Attempt {
     Settled(SwapOutcome),
     Conflict,

@@ -98,6 +98,7 @@ impl View {
 
 /// What follows from what is seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a decision is acted on immediately, and never stored")]
 pub(super) enum Step {
     Nothing,
     /// Ask for this swap.

@@ -55,6 +55,7 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 
 /// What an owner is asked for.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "commands are rare, and their queue is short")]
 pub(super) enum Command {
     Start { wish: ReplicaWish, create: bool, reply: Reply<pb::Replica> },
     Stop { reply: Reply<()> },
