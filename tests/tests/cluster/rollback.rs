@@ -38,7 +38,7 @@ fn rule_24_a_restored_disk_is_reported_and_rebuilt_or_faults_its_volume() {
     let epoch = cluster.epoch("mirrored").unwrap();
     while_down(&image, &disk);
 
-    // Nobody attaches the volume that has a good replica. Afterwards the rebuilt one alone has all data.
+    // The volume that has a good replica is rebuilt while detached. Afterwards the rebuilt one alone has all data.
     let is_rebuilt = |found: &Value| found["status"]["config"]["epoch"].as_u64() > Some(epoch) && is(found, "healthy");
     cluster.wait("mirrored", "rebuilt", |found| is_rebuilt(found) && is_reported("mirrored")).unwrap();
     cli("disk remove node-2 disk-1 --force --yes");
