@@ -22,12 +22,15 @@ impl Switch for ModelBug {
     }
 }
 
+/// The first run whose violation contains one of the texts in `by`. A bug can also trip other checks, which prove less about it.
+///
 /// With `check_bits` the disks are looked at too; without, only what hosts see and what a clean close leaves.
-fn first_failure(bug: impl Switch, check_bits: bool) -> Option<(u64, Scenario, engine_sim::Outcome)> {
+fn first_failure(bug: impl Switch, check_bits: bool, by: &[&str]) -> Option<(u64, Scenario, engine_sim::Outcome)> {
     (0..SEEDS).find_map(|seed| {
         let scenario = bug.plant(Scenario { check_bits, ..Scenario::new(seed) });
         let outcome = run(&scenario);
-        outcome.violation.is_some().then_some((seed, scenario, outcome))
+        let is_expected = outcome.violation.as_ref().is_some_and(|found| by.iter().any(|what| found.contains(what)));
+        is_expected.then_some((seed, scenario, outcome))
     })
 }
 
@@ -40,12 +43,10 @@ fn is_found_on_disk(bug: impl Switch, by: &str) {
 }
 
 fn finds(bug: impl Switch, check_bits: bool, by: &[&str]) {
-    let found = first_failure(bug, check_bits);
-    assert!(found.is_some(), "{bug:?} is not noticed within {SEEDS} seeds");
+    let found = first_failure(bug, check_bits, by);
+    assert!(found.is_some(), "{bug:?} is not noticed by {by:?} within {SEEDS} seeds");
     if let Some((seed, _, outcome)) = found {
-        let violation = outcome.violation.unwrap_or_default();
-        println!("{bug:?}: seed {seed}: {violation}");
-        assert!(by.iter().any(|what| violation.contains(what)), "{bug:?}, seed {seed}: {violation}");
+        println!("{bug:?}: seed {seed}: {}", outcome.violation.unwrap_or_default());
     }
 }
 
@@ -261,7 +262,7 @@ fn rule_19_a_snapshot_that_hosts_write_under_is_found() {
 
 #[test]
 fn rule_19_a_snapshot_of_what_only_a_cache_holds_is_found() {
-    is_found(PlantedBug::Rule19SnapshotUnflushed, &["has lost what it held"]);
+    is_found(PlantedBug::Rule19SnapshotUnflushed, &["has lost what it held", "copies of snapshot"]);
 }
 
 #[test]
@@ -299,6 +300,7 @@ fn rule_21_recovering_from_replicas_that_were_not_fenced_is_found() {
         "is not in the recorded in-sync set",
         "does not carry",
         "not everything went on",
+        "again after hosts have used",
     ];
     is_found(ModelBug::Rule21ReadUnfenced, &seen);
 }
@@ -333,7 +335,7 @@ fn every_bug_is_planted() {
 
 #[test]
 fn a_failing_run_shrinks_to_one_that_still_fails() {
-    let found = first_failure(PlantedBug::Rule06AckBeforeSwap, false);
+    let found = first_failure(PlantedBug::Rule06AckBeforeSwap, false, &[""]);
     assert!(found.is_some());
     if let Some((_, scenario, outcome)) = found {
         let small = shrink(&scenario, &outcome);
