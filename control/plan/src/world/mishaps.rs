@@ -446,6 +446,8 @@ fn an_unreadable_last_copy_is_replaced_and_stays_until_its_snapshot_is_deleted()
 fn an_orphan_with_the_last_copy_of_a_snapshot_is_not_deleted() {
     let mut world = with_last_copy_on_n1();
     let name = world.replica_on("n1");
+    // A replacement on the same node would receive the snapshot.
+    world.edit_node("n1", |spec| spec.allow_scheduling = false);
     world.delete(Kind::Replica, &name);
     world.ticks(13);
     world.truth.replicas.remove(&name);
