@@ -26,6 +26,7 @@ pub mod upgrade;
 mod verify;
 pub mod volume;
 
+use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
@@ -71,6 +72,15 @@ fn because(error: anyhow::Error, why: Option<&str>) -> anyhow::Error {
         Some(why) => anyhow::anyhow!("{error:#}: {why}"),
         None => error,
     }
+}
+
+/// Asks on standard error, because a program may be reading standard output, and returns the line that the user types.
+fn prompt(question: &str) -> Result<String> {
+    eprint!("{question}");
+    std::io::stderr().flush()?;
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line)?;
+    Ok(line.trim().to_owned())
 }
 
 /// A line on the terminal that shows what is waited for; nothing where there is no terminal.

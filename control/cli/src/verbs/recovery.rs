@@ -7,7 +7,6 @@
 //! *When things fail.* A refusal is the program's error, with the reason that stands in the account. A request that was not
 //! answered in time is taken back, and is not carried out later either: it carries the time until which it is meant.
 
-use std::io::Write;
 use std::time::Duration;
 
 use addax_api::recovery::{RecoveryAccount, RecoveryAction, RecoveryOutcome, RecoveryRequest, find};
@@ -103,11 +102,7 @@ pub(super) fn confirm(volume: &str, warning: &str, given: Option<String>) -> Res
         None => {
             // Not where the result goes, which a program may be reading.
             eprintln!("{warning}");
-            eprint!("Type the volume's name to go on: ");
-            std::io::stderr().flush()?;
-            let mut line = String::new();
-            std::io::stdin().read_line(&mut line)?;
-            line.trim().to_owned()
+            crate::verbs::prompt("Type the volume's name to go on: ")?
         }
     };
     ensure!(typed == volume, "{typed:?} is not {volume:?}, the name of the volume: nothing was done");

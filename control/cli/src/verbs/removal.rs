@@ -5,7 +5,6 @@
 //!
 //! *When things fail.* Every step can be repeated, so running the command again continues the removal.
 
-use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,11 +97,7 @@ impl Removal {
             None if given.yes => return Ok(()),
             None => {
                 let warning = if loses_data { "The data listed above will be lost. " } else { "" };
-                eprint!("{warning}Type the name of the {kind} to remove it: ");
-                std::io::stderr().flush()?;
-                let mut line = String::new();
-                std::io::stdin().read_line(&mut line)?;
-                line.trim().to_owned()
+                crate::verbs::prompt(&format!("{warning}Type the name of the {kind} to remove it: "))?
             }
         };
         ensure!(typed == name, "{kind} {name} was not removed: the confirmation {typed:?} is not its name");

@@ -247,13 +247,7 @@ fn revert_row(volume: &str, revert: &RevertStatus) -> Vec<String> {
 
 /// Has a person type the name of what changes.
 fn confirm(question: &str, name: &str) -> Result<bool> {
-    use std::io::Write;
-    // Not where the result goes, which a program may be reading.
-    eprint!("{question}");
-    std::io::stderr().flush()?;
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line)?;
-    Ok(line.trim() == name)
+    Ok(crate::verbs::prompt(question)? == name)
 }
 
 /// The snapshots of a volume, or of all, in the order in which they were taken; those that were not come last.

@@ -620,12 +620,7 @@ pub async fn remove(client: &Client, volume: &str, limit: Duration) -> Result<()
 }
 
 fn confirm(volume: &str) -> Result<bool> {
-    use std::io::Write;
-    print!("Remove volume {volume} and all its data? Type its name: ");
-    std::io::stdout().flush()?;
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line)?;
-    Ok(line.trim() == volume)
+    Ok(crate::verbs::prompt(&format!("Remove volume {volume} and all its data? Type its name: "))? == volume)
 }
 
 const HEADER: [&str; 9] = ["name", "state", "robustness", "size", "used", "in sync", "rebuilding", "node", "endpoint"];

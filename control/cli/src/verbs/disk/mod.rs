@@ -9,7 +9,6 @@
 mod moves;
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::time::Duration;
 
 use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType, RemoteNamespace};
@@ -460,11 +459,7 @@ fn permit(disk: &DiskName, refused: &Refused, given: Option<String>) -> Result<(
         None => {
             // Not where the result goes, which a program may be reading.
             eprintln!("{}/{}: {}", disk.node, disk.name, refused.message);
-            eprint!("Everything on it will be destroyed. Type {fingerprint} to go on: ");
-            std::io::stderr().flush()?;
-            let mut line = String::new();
-            std::io::stdin().read_line(&mut line)?;
-            line.trim().to_owned()
+            crate::verbs::prompt(&format!("Everything on it will be destroyed. Type {fingerprint} to go on: "))?
         }
     };
     ensure!(
