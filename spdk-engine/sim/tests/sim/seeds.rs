@@ -105,3 +105,12 @@ fn faults_given_by_hand_replace_those_of_the_seed() {
     // Open, close in order, open again.
     assert_eq!((none.violation, none.opens), (None, 2));
 }
+
+/// In these seeds a replica was restored between preparing a snapshot or a revert and its membership update, or a flush was
+/// acknowledged while a strict-mode replica still lacked earlier writes.
+#[test]
+fn rule_24_a_restore_does_not_undo_a_flush_a_snapshot_or_a_revert() {
+    for seed in [16_509, 19_612, 23_446] {
+        assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
+    }
+}
