@@ -485,6 +485,8 @@ pub struct Recovery {
     pub replicas: Vec<(String, Option<ReplicaAddress>)>,
     /// Of these, those that are done without.
     pub lost: Vec<String>,
+    /// The in-sync replicas that were found rolled back (rule 24).
+    pub rolled_back: Vec<String>,
     /// Who asks.
     pub requested_by: String,
     /// Of the hold that ends by it.

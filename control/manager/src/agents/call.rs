@@ -295,6 +295,7 @@ fn recover(recovery: Recovery) -> pb::RecoverVolumeRequest {
         replica: recovery.replica,
         replicas: recovery.replicas.into_iter().map(known).collect(),
         lost: recovery.lost,
+        rolled_back: recovery.rolled_back,
         requested_by: recovery.requested_by,
         generation: recovery.generation,
         not_after_unix_ms: recovery.not_after.map_or(0, |time| time.as_millisecond()),

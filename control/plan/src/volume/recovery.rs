@@ -168,6 +168,7 @@ fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
 }
 
 pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
+    let rolled_back = pass.replicas.iter().filter(|(_, replica)| crate::health::is_rolled_back(pass.observed, replica));
     Recovery {
         volume: pass.name.to_owned(),
         id: request.id.clone(),
@@ -175,6 +176,7 @@ pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
         replica: request.replica.clone(),
         replicas: places(pass),
         lost: request.lost.clone(),
+        rolled_back: rolled_back.map(|(name, _)| name.clone()).collect(),
         requested_by: request.requested_by.clone(),
         generation: pass.settings.recovery_generation,
         not_after: Some(request.not_after.0),
@@ -338,6 +340,7 @@ pub(super) fn unrequested(pass: &Pass<'_>, id: String, requested_by: &str) -> Re
         replica: String::new(),
         replicas: places(pass),
         lost: Vec::new(),
+        rolled_back: Vec::new(),
         requested_by: requested_by.to_owned(),
         generation: pass.settings.recovery_generation,
         not_after: None,

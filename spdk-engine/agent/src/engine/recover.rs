@@ -73,6 +73,8 @@ struct Request {
     /// All that are known; without a place to reach them where there is none.
     replicas: BTreeMap<ReplicaId, Option<MemberWish>>,
     lost: BTreeSet<ReplicaId>,
+    /// Known to the manager as rolled back. Reading their superblocks would fence them, which a refused request must not do.
+    rolled_back: Vec<String>,
     requested_by: String,
     generation: u32,
     not_after: Option<Timestamp>,
@@ -164,6 +166,7 @@ fn parse(request: pb::RecoverVolumeRequest) -> Result<Request, AgentError> {
         ms => Some(Timestamp::from_millisecond(ms).map_err(|error| invalid("not_after_unix_ms", ms, error))?),
     };
     Ok(Request {
+        rolled_back: request.rolled_back,
         volume: request.volume,
         id: request.id,
         action,
@@ -454,7 +457,8 @@ impl Work<'_> {
                 Ok(Some(found)) if found.volume != self.request.volume => Found::Gone,
                 Ok(Some(found)) if found.fresh => Found::Fresh,
                 Ok(Some(found)) if found.state() == pb::State::Running => {
-                    Found::Used { promoted: Epoch(found.promoted_epoch), incomplete: false, rolled_back: false }
+                    let rolled_back = self.request.rolled_back.iter().any(|name| name == replica.as_str());
+                    Found::Used { promoted: Epoch(found.promoted_epoch), incomplete: false, rolled_back }
                 }
                 Ok(None) => Found::Gone,
                 Ok(Some(_)) | Err(_) => Found::Unreachable,
