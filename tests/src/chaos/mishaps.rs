@@ -186,7 +186,7 @@ impl Soak<'_> {
     }
 
     /// Waits for a condition, and fails as soon as a host does.
-    fn wait(&mut self, what: &str, mut holds: impl FnMut(&Self) -> Result<bool>) -> Result<()> {
+    pub(super) fn wait(&mut self, what: &str, mut holds: impl FnMut(&Self) -> Result<bool>) -> Result<()> {
         let deadline = Instant::now() + HEALING;
         while !holds(self)? {
             self.hosts_run()?;

@@ -173,6 +173,14 @@ impl<'a> Soak<'a> {
         for volume in &mut soak.volumes {
             volume.load = Some(volume.target.verify(&volume.log, &[&load[..], &more].concat())?);
         }
+        // A host retries a lost connection, but not its first one. Only the load reads.
+        soak.wait("every host to have connected", |soak| {
+            let reads = |volume: &Volume| {
+                let device = json!({"names": [format!("v.{}", volume.target.volume)]});
+                Ok(cluster.rpc(&volume.node, "bdev_get_iostat", device)?["bdevs"][0]["num_read_ops"].as_u64() > Some(0))
+            };
+            soak.volumes.iter().try_fold(true, |all, volume| reads(volume).map(|has_read| all && has_read))
+        })?;
         soak.tell("all volumes are written once and healthy");
         Ok(soak)
     }

@@ -241,7 +241,9 @@ fn a_node_serves_on_a_real_api_server_is_checked_for_an_upgrade_and_uninstalled(
     objects.create("nodes/lost", json!({"spec": {}}));
     objects.patch("nodes/lost/status", json!({"status": {"version": "9.0.0"}}));
     let spec = json!({"volumeName": "v", "nodeID": "lost", "diskID": "d", "size": 16_777_216});
-    objects.create("replicas/v-r-lost", json!({"metadata": {"finalizers": ["addax.io"]}, "spec": spec}));
+    let owners = objects.list("replicas", &json!({}))[0]["metadata"]["ownerReferences"].take();
+    let metadata = json!({"finalizers": ["addax.io"], "ownerReferences": owners});
+    objects.create("replicas/v-r-lost", json!({"metadata": metadata, "spec": spec}));
     for verb in ["pre-upgrade", "post-upgrade --timeout 0"] {
         assert!(site.cli(verb).unwrap_err().contains("FAILED: manager of lost (9.0.0)"));
     }
