@@ -21,6 +21,7 @@ enum State {
     New,
     Challenged {
         hash: Hash,
+        group: Group,
         challenge: Challenge,
         exchange: Exchange,
     },
@@ -43,6 +44,22 @@ impl Transaction {
         }
         let next = Message::parse(bytes, self.id).and_then(|message| self.next(message));
         (self.state, self.outbox) = next.unwrap_or_else(|why| (State::Over(Err(why)), Some(Message::Failure1(why))));
+    }
+
+    /// The group in which [`Self::take`] would exponentiate for this message, which determines its cost; the null group if it would not.
+    #[must_use]
+    pub fn group_for(&self, bytes: &[u8]) -> Group {
+        match (&self.state, Message::parse(bytes, message::transaction(bytes))) {
+            (State::New, Ok(Message::Negotiate { groups, .. })) => self.choose_group(&groups).unwrap_or(Group::Null),
+            (State::Challenged { group, .. }, _) => *group,
+            _ => Group::Null,
+        }
+    }
+
+    /// Whether the host has been challenged and has yet to reply.
+    #[must_use]
+    pub fn is_challenged(&self) -> bool {
+        matches!(self.state, State::Challenged { .. })
     }
 
     /// The message that the host fetches.
@@ -75,6 +92,10 @@ impl Transaction {
         &self.terms
     }
 
+    fn choose_group(&self, offered: &[u8]) -> Option<Group> {
+        Group::best(self.terms.groups().filter(|group| offered.contains(&(*group as u8))))
+    }
+
     fn next(&mut self, message: Message) -> Result<(State, Option<Message>), Failure> {
         match (&self.state, message) {
             _ if self.outbox.is_some() => Err(Failure::Message),
@@ -84,15 +105,17 @@ impl Transaction {
                 }
                 self.terms.concatenation = concatenation;
                 let hash = self.terms.hashes().find(|hash| hashes.contains(&(*hash as u8))).ok_or(Failure::Hash)?;
-                let group = Group::best(self.terms.groups().filter(|group| groups.contains(&(*group as u8))));
-                let group = group.ok_or(Failure::Group)?;
+                let group = self.choose_group(&groups).ok_or(Failure::Group)?;
                 let (challenge, exchange) = (Challenge::new(hash)?, Exchange::new(group)?);
                 let public = exchange.public()?;
                 let asked =
                     Message::Challenge { hash: hash as u8, group: group as u8, challenge: challenge.clone(), public };
-                Ok((State::Challenged { hash, challenge, exchange }, Some(asked)))
+                Ok((State::Challenged { hash, group, challenge, exchange }, Some(asked)))
             }
-            (State::Challenged { hash, challenge: ours, exchange }, Message::Reply { response, challenge, public }) => {
+            (
+                State::Challenged { hash, challenge: ours, exchange, .. },
+                Message::Reply { response, challenge, public },
+            ) => {
                 let agreement = Agreement::new(self.id, *hash, &exchange.shared(&public)?);
                 agreement.check(&self.terms, Prover::Host, ours, &response)?;
                 if challenge.as_ref().is_some_and(|theirs| theirs.value == ours.value) {

@@ -19,6 +19,7 @@
 pub mod controller;
 mod group;
 pub mod host;
+mod key;
 mod message;
 pub mod psk;
 mod secret;
@@ -30,6 +31,7 @@ use ring::{digest, hmac};
 use serde::{Deserialize, Serialize};
 
 pub use group::Group;
+pub use key::{Key, RandomError};
 use psk::Psk;
 pub use secret::{Secret, SecretError};
 

@@ -151,6 +151,8 @@ struct InUse {
     concatenates: bool,
     /// At a target: what proofs by the present keys have generated, the latest first.
     generated: Vec<Psk>,
+    /// At a target: the host ID with which the host last authenticated.
+    host_id: Option<[u8; 16]>,
 }
 
 impl HostKeys {
@@ -168,6 +170,27 @@ impl HostKeys {
     /// What the host has to prove now, if anything.
     pub fn terms(&self) -> Option<Terms> {
         self.lock().dhchap.1.clone()
+    }
+
+    /// Whether a key of DH-HMAC-CHAP or of TLS is configured.
+    pub fn has_any(&self) -> bool {
+        let keys = self.lock();
+        keys.dhchap.1.is_some() || keys.psk.is_some()
+    }
+
+    /// Whether both belong to the same entry of an allow-list. A host that is removed and added again has a new entry.
+    pub fn is_same_entry(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.in_use, &other.in_use)
+    }
+
+    /// The host ID with which the host last authenticated to this target.
+    pub fn host_id(&self) -> Option<[u8; 16]> {
+        self.lock().host_id
+    }
+
+    /// Records the host ID of a successful authentication.
+    pub fn set_host_id(&self, id: [u8; 16]) {
+        self.lock().host_id = Some(id);
     }
 
     /// Replaces the key of TLS, which comes with its name.

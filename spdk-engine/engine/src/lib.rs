@@ -8,6 +8,7 @@
 //! | [`nvme`], [`nvmf`] | NVMe/TCP initiator and target |
 //! | [`nbd`] | NBD server |
 //! | [`ublk`], [`vhost`], [`frontend`] | disks for this machine and for virtual ones; what they share |
+//! | [`listener`] | bounds and deadlines for pending connections; private sockets |
 //! | [`keyring`] | names for key files |
 //! | [`rpc`], [`events`] | JSON-RPC socket, methods, events for agents |
 //! | [`app`], [`start`] | what modules share; start and stop of the process |
@@ -22,6 +23,7 @@ pub mod cpus;
 pub mod events;
 pub mod frontend;
 pub mod keyring;
+pub mod listener;
 pub mod mirror;
 pub mod nbd;
 pub mod nvme;

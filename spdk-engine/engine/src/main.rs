@@ -1,9 +1,9 @@
 //! `addax-engine`: the data plane's process, with the options of `spdk_tgt` that people use.
 
 mod blob_tool;
+mod log_escape;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
@@ -21,6 +21,8 @@ use addax_engine::{bdev, frontend, keyring, mirror, nbd, nvme, nvmf, raid, ublk,
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
 use blob_tool::BlobTool;
 use clap::{Parser, Subcommand};
+use log_escape::Escaped;
+use nix::sys::stat::{Mode, umask};
 use tracing_subscriber::reload;
 
 /// Addax's data plane: serves disks and replicated volumes over NVMe/TCP, driven by JSON-RPC.
@@ -113,10 +115,9 @@ fn start_logging(args: &Args) -> Reload {
     use tracing_subscriber::util::SubscriberInitExt;
     let first = tracing_subscriber::EnvFilter::new(filter(&args.log_level, &args.logflag));
     let (layer, handle) = reload::Layer::new(first);
-    let colours = std::io::stderr().is_terminal();
-    let text =
-        (!args.log_json).then(|| tracing_subscriber::fmt::layer().with_ansi(colours).with_writer(std::io::stderr));
-    let json = args.log_json.then(|| tracing_subscriber::fmt::layer().json().with_writer(std::io::stderr));
+    let output = || Escaped(std::io::stderr());
+    let text = (!args.log_json).then(|| tracing_subscriber::fmt::layer().with_ansi(false).with_writer(output));
+    let json = args.log_json.then(|| tracing_subscriber::fmt::layer().json().with_writer(output));
     tracing_subscriber::registry().with(layer).with(text).with(json).init();
     handle
 }
@@ -163,6 +164,8 @@ fn main() -> ExitCode {
     if let Some(Tool::Blob(tool)) = &args.tool {
         return blob_tool::run(tool);
     }
+    // Files and sockets are created with explicit modes, from which an inherited umask must not remove the owner's permissions.
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let reload = start_logging(&args);
     match start(args, reload) {
         Ok(code) => code,

@@ -31,7 +31,7 @@ pub struct StartConfig {
 /// # Errors
 /// When a core's io_uring cannot be made.
 pub fn run(config: StartConfig, init: impl FnOnce(App) + 'static) -> std::io::Result<()> {
-    // The usual limit of 1024 is less than the connections that strangers may hold.
+    // The usual soft limit of 1024 is too low for many volumes, and would shrink the pools of pending connections.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, most, most) {
         tracing::warn!(%error, "cannot raise the limit of open files");

@@ -93,9 +93,7 @@ fn r2t_abuse_gets_a_quarter_of_the_buffers_and_not_for_long() {
 }
 
 #[test]
-fn connect_storms_are_paced() {
-    let began = Instant::now();
-    attack(Attack::ConnectStorm, 5000, |_, _| {});
-    assert!(began.elapsed() > Duration::from_millis(2400), "2000 at once, 512 in the backlog, 1000 in a second");
+fn connect_storms_keep_no_host_out() {
+    attack(Attack::ConnectStorm, 5000, |victim, _| drop(Namespace::connect(victim.address.port(), NQN, 1).unwrap()));
     attack(Attack::DiscoveryStorm, 300, |_, _| {});
 }

@@ -56,8 +56,8 @@ fn right_wrong_and_rotated_keys_with_both_identities() {
     let controllers = || engine.rpc("nvmf_subsystem_get_controllers", json!({"nqn": NQN})).unwrap();
     assert!(run("nvme discover $at").contains("sectype: none"));
     engine.rpc("nvmf_subsystem_add_host", json!({"nqn": NQN, "host": HOST, "psk": "first"})).unwrap();
-    let told = run("nvme discover $at");
-    assert!(told.contains("treq:    required") && told.contains("sectype: tls13"), "{told}");
+    let told = run("nvme discover $at || true");
+    assert!(!told.contains(NQN), "a subsystem with keys is listed without authentication: {told}");
 
     run("fails connect; for version in 0 1; do insert second $version; fails connect --tls; forget; done");
     assert_eq!(controllers(), json!([]));

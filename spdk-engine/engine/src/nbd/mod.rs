@@ -29,7 +29,6 @@ use crate::bdev::lvol;
 use crate::bdev::registry::{Access, BdevEvent, UNREGISTER_DEADLINE_NS};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
-pub(crate) use server::listen_at_path;
 use server::{Export, Server};
 use tls::Tls;
 

@@ -3,8 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileTypeExt;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -18,20 +17,23 @@ use super::{Exported, handshake, transmission};
 use crate::app::App;
 use crate::bdev::lvol;
 use crate::bdev::registry::Desc;
+use crate::listener::{self, HANDSHAKE_NS, Pool, listen_at_path};
 use crate::reactor::Core;
-use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Listener, Stream};
 use crate::reactor::socket::{Socket, Watched};
 use crate::reactor::wait::Waiters;
 
-/// Connections of one socket that are in their handshake, and how long that may take.
-const HANDSHAKES_MAX: usize = 256;
-const HANDSHAKE_NS: Nanos = 10 * NANOS_PER_S;
+/// Name of these listeners in the log.
+const KIND: &str = "NBD";
+/// Connections of all sockets that are in their handshake.
+const PENDING_MAX: usize = 256;
 /// Connections of one export.
 const CONNECTIONS_MAX: usize = 16;
-/// The rest after each connection and each option, in which the core serves others; and after an error of the listener.
+/// The pause after each option, in which the core serves others.
 const REST_NS: Nanos = NANOS_PER_MS / 10;
-const RETRY_NS: Nanos = 100 * NANOS_PER_MS;
+
+struct Pending(Rc<Pool>);
 
 /// A device under a name.
 pub struct Export {
@@ -100,7 +102,7 @@ impl Server {
     pub fn start(app: &App, address: &str, tls: Option<Tls>) -> io::Result<Self> {
         let listener = match address.parse() {
             Ok(address) => app.net().listen(address)?,
-            Err(_) if address.starts_with('/') => Box::new(listen_at_path(address)?),
+            Err(_) if address.starts_with('/') => Box::new(listen_at_path(Path::new(address))?),
             Err(_) => return Err(io::Error::other("an IP address with a port, or an absolute path, is allowed")),
         };
         let (exports, tls) = (Rc::default(), tls.map(|tls| Rc::new(RefCell::new(Rc::new(tls)))));
@@ -118,37 +120,16 @@ impl Drop for Server {
     }
 }
 
-/// Takes the place of a socket that a dead process has left, and of nothing else.
-pub fn listen_at_path(path: &str) -> io::Result<UnixListener> {
-    let is_socket = std::fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket());
-    if is_socket && UnixStream::connect(path).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
-        std::fs::remove_file(path)?;
-    }
-    let listener = UnixListener::bind(path)?;
-    listener.set_nonblocking(true)?;
-    Ok(listener)
-}
-
 async fn accept(app: App, mut listener: Box<dyn Listener>, exports: Rc<Exports>, tls: Option<Rc<RefCell<Rc<Tls>>>>) {
     let core = app.core().clone();
     let watched = Watched::new(&core, listener.raw());
-    let handshakes = Rc::new(());
     for number in 0.. {
-        match watched.read(|| listener.accept()).await {
-            Ok(_) if Rc::strong_count(&handshakes) > HANDSHAKES_MAX => {}
-            Ok(stream) => {
-                // A name that is given to another device meanwhile must not lead there.
-                let known = exports.borrow().values().map(|export| (export.offer(), Rc::downgrade(export))).unzip();
-                let tls = tls.as_ref().map(|tls| Rc::clone(&tls.borrow()));
-                let served = connection(app.clone(), stream, known, tls, Rc::clone(&handshakes), number);
-                core.spawn(served.map(|outcome| tracing::debug!(?outcome, "an NBD connection has ended")));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept an NBD connection");
-                core.sleep(RETRY_NS).await;
-            }
-        }
-        core.sleep(REST_NS).await;
+        let stream = listener::accept(&core, KIND, &watched, || listener.accept()).await;
+        // A name that is given to another device meanwhile must not lead there.
+        let known = exports.borrow().values().map(|export| (export.offer(), Rc::downgrade(export))).unzip();
+        let tls = tls.as_ref().map(|tls| Rc::clone(&tls.borrow()));
+        let served = connection(app.clone(), stream, known, tls, number);
+        core.spawn(served.map(|outcome| tracing::debug!(?outcome, "an NBD connection has ended")));
     }
 }
 
@@ -157,13 +138,12 @@ async fn connection(
     stream: Box<dyn Stream>,
     (offers, exports): (Vec<Offer>, Vec<Weak<Export>>),
     tls: Option<Rc<Tls>>,
-    in_handshake: Rc<()>,
     number: usize,
 ) -> io::Result<()> {
     let core = app.core();
+    let (pending, source) = (app.module(|| Pending(Pool::new(KIND, PENDING_MAX))), stream.source());
     let haggle = handshake::run(core, stream, &offers, tls.as_deref(), async || core.sleep(REST_NS).await);
-    let agreed = core.timeout(HANDSHAKE_NS, haggle).await;
-    drop(in_handshake);
+    let agreed = pending.0.guard(core, source, haggle).await;
     let Some((agreed, stream)) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
     let export = exports.iter().filter_map(Weak::upgrade).find(|export| export.config.name == agreed.offer.name);
     let export =

@@ -10,7 +10,6 @@ use nvme_wire::command::{Direction, Fuse, opcode};
 use nvme_wire::fabrics::{FabricsCommand, PropertySize};
 use nvme_wire::{Sqe, Status};
 
-use super::connect::settle_older;
 use super::controller::Controller;
 use super::session::Completion;
 use super::{features, identify, logs, poll_group};
@@ -41,13 +40,9 @@ pub fn execute(controller: &Rc<Controller>, core: &Core, slot: u16) {
         (*session.sqe(slot), session.data(slot).cloned())
     };
     if controller.gate.stops(&sqe) {
-        let (proven, there) = (Rc::clone(controller), core.clone());
-        let ready = async move {
-            settle_older(&there, &proven.subsystem, proven.host(), proven.hostid()).await.is_ok() && proven.take_seat()
-        };
-        return controller.gate.answer(core, slot, ready);
+        return controller.gate.answer(core, slot);
     }
-    if controller.is_discovery() {
+    if controller.is_discovery() && !controller.is_authenticated() {
         controller.target.pace_discovery(controller.conn());
     }
     let to_host = sqe.direction() == Direction::ControllerToHost;

@@ -1,19 +1,18 @@
 //! DH-HMAC-CHAP at the target: a [`Gate`] before every queue.
 //!
-//! *Invariants.* A queue of a host that has a key executes nothing before the host has proven itself on that very queue, within
-//! [`PROOF_NS`], or in a handshake by a key that a proof has generated. New keys count for the next transaction: hosts that were let in stay, and their I/O goes on while they prove
-//! themselves anew. Key exchanges run beside the reactors, one at a time for each queue; under a name that has lately sent many
-//! messages and proven nothing they get little of a processor.
+//! *Invariants.* A connection of a host that has a key executes nothing before the host has authenticated on that very connection, or in
+//! a TLS handshake with a key that an authentication has generated. New keys apply to the next transaction: connected hosts stay, and
+//! their I/O continues while they authenticate again. Key exchanges run on worker threads, one at a time for each connection; those of
+//! unauthenticated connections are scheduled by [`fair`].
 //!
 //! *When things fail.* After a failed transaction the queue executes nothing more, and ends when the host has had time to read why.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::rc::Rc;
 
 use addax_hugepages::BufSlice;
 use nvme_auth::controller::Transaction;
-use nvme_auth::{Concatenation, MESSAGE_BYTES_MAX, Terms};
+use nvme_auth::{Concatenation, Group, MESSAGE_BYTES_MAX, Terms};
 use nvme_wire::command::opcode;
 use nvme_wire::fabrics::{AuthTransfer, FabricsCommand, fctype};
 use nvme_wire::{Sqe, Status};
@@ -22,24 +21,23 @@ use super::conn::Conn;
 use super::log_limit::LogLimit;
 use crate::keyring::HostKeys;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use crate::reactor::{CONTROL, Core, worker};
+use crate::reactor::fair::{self, Class};
+use crate::reactor::net::Source;
+use crate::reactor::{Core, worker};
 
 /// How long after its Connect a queue may be without a proof.
 pub const PROOF_NS: Nanos = 60 * NANOS_PER_S;
 /// How long a queue stays after a failure.
 const FAILED_NS: Nanos = 100 * NANOS_PER_MS;
-/// Messages under one name, none later than [`DOUBT_NS`] after the last, that are worked on at full speed without a proof.
-const UNPROVEN_MESSAGES: u32 = 8;
-const DOUBT_NS: Nanos = 10 * NANOS_PER_S;
-
-/// By host and subsystem: messages on admin queues since the last proof, and the time of the last. Only names with keys get here.
-#[derive(Default)]
-struct Doubts(RefCell<HashMap<(String, String), (u32, Nanos)>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Open,
-    Shut,
+    /// The first authentication is pending. The fields are those of [`Class`].
+    Shut {
+        source: Source,
+        is_known: bool,
+    },
     Failed,
 }
 
@@ -76,8 +74,6 @@ impl Passage {
 
 /// What stands between one connection and its queue; see the module.
 pub struct Gate {
-    /// The time of its Connect.
-    pub since: Nanos,
     conn: Rc<Conn>,
     keys: HostKeys,
     passage: Passage,
@@ -85,29 +81,26 @@ pub struct Gate {
     transaction: RefCell<Option<Box<Transaction>>>,
     /// A message is being worked on.
     busy: Cell<bool>,
+    /// The class of its key exchanges before the first authentication.
+    class: Cell<Option<Class>>,
 }
 
 impl Gate {
-    /// The gate of a connection whose Connect is about to be answered.
-    pub fn new(core: &Core, conn: &Rc<Conn>, keys: HostKeys, passage: Passage) -> Rc<Self> {
-        let state = Cell::new(if passage.needs_proof(&keys) { State::Shut } else { State::Open });
-        let gate = Rc::new(Self {
-            since: core.now(),
-            conn: Rc::clone(conn),
-            keys,
-            passage,
-            state,
-            transaction: RefCell::default(),
-            busy: Cell::new(false),
-        });
-        if !gate.is_open() {
-            gate.end_unless_open(core, PROOF_NS);
-        }
+    /// The gate of an established queue.
+    pub fn open(conn: &Rc<Conn>, keys: HostKeys, passage: Passage) -> Rc<Self> {
+        let (transaction, busy, class) = Default::default();
+        Rc::new(Self { conn: Rc::clone(conn), keys, passage, state: Cell::new(State::Open), transaction, busy, class })
+    }
+
+    /// The gate of a connection that has yet to authenticate. It never opens: the queue that is established afterwards has its own.
+    pub fn shut(conn: &Rc<Conn>, keys: HostKeys, passage: Passage, source: Source, is_known: bool) -> Rc<Self> {
+        let gate = Self::open(conn, keys, passage);
+        gate.state.set(State::Shut { source, is_known });
         gate
     }
 
     /// Whether commands are executed.
-    pub fn is_open(&self) -> bool {
+    fn is_open(&self) -> bool {
         self.state.get() == State::Open
     }
 
@@ -118,70 +111,73 @@ impl Gate {
             || (sqe.opcode == opcode::FABRICS && matches!(sqe.fctype(), fctype::AUTH_SEND | fctype::AUTH_RECV))
     }
 
-    /// Answers a command that was stopped. If it completes the first proof, the gate opens once `ready` has said yes.
+    /// Completes a command that was stopped on an established queue.
     #[cold]
-    pub fn answer(self: &Rc<Self>, core: &Core, slot: u16, ready: impl Future<Output = bool> + 'static) {
-        let (mut transaction, is_send, data) = match self.admit(slot) {
-            Ok(admitted) => admitted,
-            Err(status) => return self.conn.complete(core, slot, status),
-        };
+    pub fn answer(self: &Rc<Self>, core: &Core, slot: u16) {
+        let Some(step) = self.step(core, slot) else { return };
+        let (conn, task_core) = (Rc::clone(&self.conn), core.clone());
+        core.spawn(async move {
+            if step.await {
+                conn.complete(&task_core, slot, Status::SUCCESS);
+            }
+        });
+    }
+
+    /// Starts a command, or rejects it and returns `None`. The future yields true if the command concludes a successful authentication;
+    /// only then the caller has to complete the command.
+    pub fn step(self: &Rc<Self>, core: &Core, slot: u16) -> Option<impl Future<Output = bool> + use<>> {
+        let (transaction, is_send, data) =
+            self.admit(slot).map_err(|status| self.conn.complete(core, slot, status)).ok()?;
         let (gate, core) = (Rc::clone(self), core.clone());
-        core.clone().spawn(async move {
+        Some(async move {
             let stepped = if is_send {
-                let message = data.to_vec();
-                let take = move || {
-                    transaction.take(&message);
-                    transaction
-                };
-                gate.compute(&core, take).await.ok_or(Status::INTERNAL_ERROR)
+                gate.take(&core, transaction, data.to_vec()).await.ok_or(Status::INTERNAL_ERROR)
             } else {
+                let mut transaction = transaction;
                 let message = Some(transaction.give()).filter(|message| message.len() <= data.len());
                 message.map(|message| data.copy_from(&message, 0)).map(|()| transaction).ok_or(Status::INVALID_FIELD)
             };
+            gate.busy.set(false);
             let status = stepped.as_ref().err().copied().unwrap_or(Status::SUCCESS);
             match stepped.map(|transaction| (transaction.verdict(), transaction)) {
                 Ok((None, transaction)) => *gate.transaction.borrow_mut() = Some(transaction),
                 Ok((Some(Ok(())), proof)) if gate.passage.must_generate() && proof.generated().is_none() => {
                     gate.fail(&core, &"the listener demands a secure channel, and the host has not asked for one")
                 }
-                Ok((Some(Ok(())), proof)) if gate.is_open() || ready.await => {
+                Ok((Some(Ok(())), proof)) => {
                     if let Some(psk) = proof.generated() {
                         gate.keys.keep_generated(psk, &proof.terms().host_secret);
                     }
-                    gate.state.set(State::Open);
-                    gate.names().and_then(|names| core.local(Doubts::default).0.borrow_mut().remove(&names));
-                    gate.conn.session().set_stranger(false);
-                }
-                Ok((Some(Ok(())), _)) => {
-                    gate.fail(&core, &"older connections of the host still execute commands, or it has too many")
+                    if let Some(class) = gate.class.get() {
+                        fair::succeeded(&core, class);
+                    }
+                    return true;
                 }
                 Ok((Some(Err(why)), _)) => gate.fail(&core, &why),
                 Err(status) => gate.fail(&core, &status),
             }
-            gate.busy.set(false);
             gate.conn.complete(&core, slot, status);
-        });
+            false
+        })
     }
 
-    fn names(&self) -> Option<(String, String)> {
-        self.keys.terms().map(|terms| (terms.hostnqn, terms.subnqn))
-    }
-
-    /// Counts a message. I/O queues follow a proof, and come many at once.
-    fn is_doubtful(&self, core: &Core) -> bool {
-        let Some(names) = self.names().filter(|_| core.id() == CONTROL && !self.is_open()) else { return false };
-        let doubts = core.local(Doubts::default);
-        let mut doubts = doubts.0.borrow_mut();
-        doubts.retain(|_, (_, last)| core.now() < *last + DOUBT_NS);
-        let (count, last) = doubts.entry(names).or_default();
-        (*count, *last) = (count.saturating_add(1), core.now());
-        *count > UNPROVEN_MESSAGES
-    }
-
-    /// What `job` gives; it is left out if the connection ends before its turn.
-    async fn compute<T: Send + 'static>(&self, core: &Core, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let worker = if self.is_doubtful(core) { &worker::DOUBTFUL_KEYS } else { &worker::KEYS };
-        let mut result = std::pin::pin!(worker.run(job));
+    /// Passes a message to the transaction: on a worker thread if that takes a key exchange.
+    async fn take(&self, core: &Core, mut transaction: Box<Transaction>, message: Vec<u8>) -> Option<Box<Transaction>> {
+        let (cost, is_continuation) = (cost(transaction.group_for(&message)), transaction.is_challenged());
+        let job = move || {
+            transaction.take(&message);
+            transaction
+        };
+        if cost == 0 {
+            return Some(job());
+        }
+        if let State::Shut { source, is_known } = self.state.get() {
+            let class = Class { source, cost, is_known };
+            self.class.set(Some(class));
+            return fair::run(core, class, is_continuation, job).await;
+        }
+        // The job is skipped if the connection ends before its turn.
+        let mut result = std::pin::pin!(worker::KEYS.run(job));
         for _ in (0..PROOF_NS / NANOS_PER_S).take_while(|_| self.conn.is_open()) {
             if let Some(result) = core.timeout(NANOS_PER_S, &mut result).await {
                 return result;
@@ -212,22 +208,26 @@ impl Gate {
         Ok((self.transaction.take().unwrap_or_else(|| Box::new(Transaction::new(terms))), is_send, data.clone()))
     }
 
-    fn fail(self: &Rc<Self>, core: &Core, why: &dyn std::fmt::Display) {
+    /// Rejects all further commands, and closes the connection once the host has had time to read the reason.
+    pub fn fail(&self, core: &Core, why: &dyn std::fmt::Display) {
         if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
-            let (host, subsystem) = self.names().unzip();
+            let (host, subsystem) = self.keys.terms().map(|terms| (terms.hostnqn, terms.subnqn)).unzip();
             tracing::warn!(host, subsystem, peer = ?self.conn.peer, %why, left_out, "authentication failed");
         }
         self.state.set(State::Failed);
-        self.end_unless_open(core, FAILED_NS);
+        let conn = Rc::downgrade(&self.conn);
+        core.after(FAILED_NS, Rc::new(move |core| conn.upgrade().into_iter().for_each(|conn| conn.lost(core))));
     }
+}
 
-    fn end_unless_open(self: &Rc<Self>, core: &Core, after: Nanos) {
-        let gate = Rc::downgrade(self);
-        let look = move |core: &Core| {
-            if let Some(gate) = gate.upgrade().filter(|gate| !gate.is_open()) {
-                gate.conn.lost(core);
-            }
-        };
-        core.after(after, Rc::new(look));
+/// The cost of one exponentiation, in the unit of [`Class::cost`]. It grows with the square of the modulus length.
+fn cost(group: Group) -> u32 {
+    match group {
+        Group::Null => 0,
+        Group::Ffdhe2048 => 8,
+        Group::Ffdhe3072 => 18,
+        Group::Ffdhe4096 => 32,
+        Group::Ffdhe6144 => 72,
+        Group::Ffdhe8192 => 128,
     }
 }

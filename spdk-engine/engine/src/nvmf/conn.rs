@@ -105,16 +105,9 @@ impl Conn {
         }
     }
 
-    /// Takes the socket out before the start, for what precedes the PDUs.
-    pub fn lend(&self) -> Option<Box<dyn Stream>> {
-        self.stream.borrow_mut().take()
-    }
-
-    /// Takes the socket back, with the first byte of the PDUs if that has been received.
-    pub fn take_back(&self, stream: Box<dyn Stream>, first_byte: Option<u8>) {
-        *self.stream.borrow_mut() = Some(stream);
+    /// Passes the session its first byte, which was received before this connection was created.
+    pub fn put_first_byte(&self, byte: u8) {
         let mut session = self.session.borrow_mut();
-        let Some(byte) = first_byte else { return };
         let Target::Scratch([place, ..]) = session.target() else { unreachable!("a new session has room") };
         *place = byte;
         session.received(1);

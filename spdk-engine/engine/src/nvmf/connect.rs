@@ -1,12 +1,15 @@
 //! Connections before they belong to a controller, and the Connect command that decides where they belong.
 //!
-//! *Flow.* accepted → TLS handshake, if the host begins one → ICReq → Connect → admin queue: a new [`Controller`] here; I/O queue: moved to a data core.
+//! *Flow.* accepted → TLS handshake, if the host begins one → ICReq → Connect → DH-HMAC-CHAP, if the host has a key → admin queue: a new
+//! [`Controller`] here; I/O queue: moved to a data core.
 //!
-//! *Invariants.* A connection that has not connected within [`CONNECT_NS`] is closed. A host's Connect to an admin queue
-//! is answered only after everything has completed that its older connections to the subsystem had brought in, so that
-//! a retry of a write cannot be overtaken by the write itself.
+//! *Invariants.* Until its authentication has succeeded, a connection holds nothing but an entry in one of the target's pools, which has a
+//! deadline. In particular, its Connect reserves no controller ID, queue ID or connection permit, and does not touch a controller: these
+//! are taken, and the Connect is checked again, after the authentication. A host's admin queue is established only after everything has
+//! completed that its older connections to the subsystem had brought in, so that a retry of a write cannot be overtaken by the write itself.
 //!
-//! *When things fail.* A refused Connect leaves the connection as it was; the host may try again until the deadline.
+//! *When things fail.* A rejected Connect leaves the connection as it was; the host may try again until the deadline. If the queue cannot
+//! be established after the authentication, the last authentication command fails and the connection is closed.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -19,118 +22,113 @@ use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectError, Con
 use nvme_wire::{Nqn, Sqe, Status};
 
 use super::address::Address;
-use super::auth::Passage;
+use super::auth::{Gate, PROOF_NS, Passage};
 use super::conn::{Conn, Owner};
 use super::controller::{Association, Controller};
-use super::limits::DISCOVERY_MAX;
+use super::options::TransportOptions;
 use super::poll_group::{self, Adoption};
 use super::queues::{self, QueueRef};
 use super::secure::{self, Channel, Opened};
 use super::session::{Completion, Session};
 use super::subsystem::Subsystem;
-use super::target::{MAKES_WAY_NS, Target};
+use super::target::Target;
+use crate::keyring::HostKeys;
+use crate::listener::{HANDSHAKE_NS, Pool, Ticket};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
-use crate::reactor::net::Stream;
+use crate::reactor::net::{Source, Stream};
 use crate::reactor::socket::Socket;
-use crate::reactor::timer::TimerId;
 
-/// How long a connection may be without a controller.
-pub const CONNECT_NS: Nanos = 10_000 * NANOS_PER_MS;
 /// How long a Connect waits for what older connections of the host still execute.
 const SETTLE_NS: Nanos = 8_000 * NANOS_PER_MS;
-/// Controllers of one host of a subsystem that may wait for its proof.
-const UNPROVEN_MAX: usize = 16;
 /// How host names of engines begin.
 const ENGINE_HOST_PREFIX: &str = "nqn.2026-11.io.addax:engine:";
+/// The prefix of the subsystem NQNs of volumes.
+const VOLUME_PREFIX: &str = "nqn.2026-11.io.addax:volume:";
 /// After what time a queue number that is in use is looked at again.
 const DUPLICATE_RETRY_NS: Nanos = NANOS_PER_MS;
 
 /// Owner of a connection without a controller.
 pub struct Greeter {
-    /// Among the target's connections without a controller.
-    number: u64,
     target: Weak<Target>,
     listen: Address,
-    deadline: Cell<Option<TimerId>>,
-    /// Ends the task that has the socket before the PDUs begin.
-    opening: Cell<Option<AbortHandle>>,
+    source: Source,
+    ticket: RefCell<Option<Ticket>>,
+    /// Aborts the running task: the one that has the socket before the PDUs begin, or the one that executes a command.
+    task: Cell<Option<AbortHandle>>,
+    conn: RefCell<Weak<Conn>>,
     channel: RefCell<Channel>,
-    /// A Connect is being worked on.
+    /// Set by a Connect whose host has to authenticate.
+    authentication: RefCell<Option<Rc<Authentication>>>,
+    /// A Connect is being executed, or the queue is being established.
     busy: Cell<bool>,
-    ended: Cell<bool>,
+}
+
+/// A Connect that has been completed and takes effect when its host has authenticated.
+struct Authentication {
+    gate: Rc<Gate>,
+    request: Request,
+    admitted: Admitted,
+    /// The controller ID in the response. If another controller takes it first, the host has to connect again.
+    cntlid: u16,
+    /// The controller of an I/O queue.
+    controller: Weak<Controller>,
+}
+
+/// The command whose completion tells the host that its queue is established.
+#[derive(Clone, Copy)]
+struct Trigger<'a> {
+    conn: &'a Rc<Conn>,
+    slot: u16,
+    request: &'a Request,
+    /// Present if the command is the last of an authentication, and absent if it is the Connect.
+    authentication: Option<&'a Authentication>,
+}
+
+impl Trigger<'_> {
+    /// Queues the successful completion in the session.
+    fn complete(self, response: ConnectResponse) {
+        let (mut session, command) = (self.conn.session(), &self.request.command);
+        if self.authentication.is_some() {
+            session.set_stranger(false);
+            return session.complete(self.slot, Status::SUCCESS.into());
+        }
+        let flow_control = !command.disables_flow_control();
+        session.complete_connect(self.slot, command.qid == 0, command.sqsize, flow_control, response.dw0());
+    }
 }
 
 impl Greeter {
     /// Takes an accepted connection.
     pub fn start(core: &Core, target: &Rc<Target>, listen: Address, stream: Box<dyn Stream>) {
         let Some(options) = target.transport() else { return };
-        let conn = Conn::new(stream, Session::new(options.limits(), core.pool().clone()));
-        conn.session().set_stranger(true);
-        let greeter = Rc::new(Self {
-            number: target.greet(&conn),
-            target: Rc::downgrade(target),
-            listen,
-            deadline: Cell::new(None),
-            opening: Cell::new(None),
-            channel: RefCell::default(),
-            busy: Cell::new(false),
-            ended: Cell::new(false),
-        });
-        let (weak_conn, weak) = (Rc::downgrade(&conn), Rc::downgrade(&greeter));
-        let expire = move |core: &Core| {
-            if let (Some(greeter), Some(conn)) = (weak.upgrade(), weak_conn.upgrade()) {
-                if let Some(left_out) = greeter.may_log(core) {
-                    let peer = conn.peer;
-                    tracing::info!(?peer, left_out, "connection closed: it did not connect to a controller in time");
-                }
-                greeter.drop_conn(core, &conn);
-            }
-        };
-        greeter.deadline.set(Some(core.after(CONNECT_NS, Rc::new(expire))));
-        conn.set_owner(Rc::clone(&greeter) as Rc<dyn Owner>);
-        let (task, opening) = abortable(Rc::clone(&greeter).open(core.clone(), conn));
-        greeter.opening.set(Some(opening));
+        let (ticket, task, conn, channel, authentication, busy) = Default::default();
+        let (weak, source) = (Rc::downgrade(target), stream.source());
+        let greeter = Rc::new(Self { target: weak, listen, source, ticket, task, conn, channel, authentication, busy });
+        greeter.enter(core, &target.pools.connecting, HANDSHAKE_NS);
+        greeter.spawn(core, Rc::clone(&greeter).open(core.clone(), stream, options));
+    }
+
+    /// Moves the connection to a pool.
+    fn enter(self: &Rc<Self>, core: &Core, pool: &Rc<Pool>, deadline: Nanos) {
+        let greeter = Rc::downgrade(self);
+        let close = Rc::new(move |core: &Core| greeter.upgrade().into_iter().for_each(|greeter| greeter.close(core)));
+        self.ticket.replace(Some(pool.admit(core, self.source, Some(deadline), close)));
+    }
+
+    /// Runs a task that does not continue after the connection is closed.
+    fn spawn(&self, core: &Core, task: impl Future<Output = ()> + 'static) {
+        let (task, handle) = abortable(task);
+        self.task.set(Some(handle));
         core.spawn(task.map(drop));
     }
 
-    async fn open(self: Rc<Self>, core: Core, conn: Rc<Conn>) {
-        let Some(stream) = conn.lend() else { return };
-        match secure::open(Socket::new(&core, stream), &self.target).await {
-            Ok(Some(Opened { stream, channel, first_byte })) => {
-                self.channel.replace(channel);
-                conn.take_back(stream, first_byte);
-                return conn.start(&core, self);
-            }
-            Ok(None) => {}
-            Err(error) => {
-                if let Some(left_out) = self.may_log(&core) {
-                    tracing::warn!(peer = ?conn.peer, %error, left_out, "TLS handshake failed");
-                }
-            }
+    fn close(&self, core: &Core) {
+        self.ticket.take();
+        if let Some(task) = self.task.take() {
+            task.abort();
         }
-        self.drop_conn(&core, &conn);
-    }
-
-    /// The connection leaves this state, one way or another.
-    fn leave(&self, core: &Core) {
-        if self.ended.replace(true) {
-            return;
-        }
-        if let Some(opening) = self.opening.take() {
-            opening.abort();
-        }
-        if let Some(timer) = self.deadline.take() {
-            core.cancel(timer);
-        }
-        if let Some(target) = self.target.upgrade() {
-            target.greeted(self.number);
-        }
-    }
-
-    fn drop_conn(&self, core: &Core, conn: &Conn) {
-        if !self.ended.get() {
-            self.leave(core);
+        if let Some(conn) = self.conn.take().upgrade() {
             conn.close(core);
         }
     }
@@ -139,75 +137,135 @@ impl Greeter {
         self.target.upgrade()?.refusals.allow(core.now())
     }
 
+    /// Waits for the first PDU. The session and its buffers are allocated only then, so that an idle connection costs little.
+    async fn open(self: Rc<Self>, core: Core, stream: Box<dyn Stream>, options: TransportOptions) {
+        match secure::open(Socket::new(&core, stream), &self.target).await {
+            Ok(Some(Opened { stream, channel, first_byte })) => {
+                let conn = Conn::new(stream, Session::new(options.limits(), core.pool().clone()));
+                conn.session().set_stranger(true);
+                first_byte.into_iter().for_each(|byte| conn.put_first_byte(byte));
+                self.channel.replace(channel);
+                self.conn.replace(Rc::downgrade(&conn));
+                conn.start(&core, self);
+            }
+            Ok(None) => {}
+            Err(error) => {
+                if let Some(left_out) = self.may_log(&core) {
+                    tracing::warn!(source = ?self.source, %error, left_out, "TLS handshake failed");
+                }
+            }
+        }
+    }
+
     async fn connect(self: Rc<Self>, core: Core, conn: Rc<Conn>, slot: u16, request: Request) {
-        let outcome = self.decide(&core, &conn, slot, &request).await;
+        let trigger = Trigger { conn: &conn, slot, request: &request, authentication: None };
+        let outcome = self.decide(&core, trigger).await;
         self.busy.set(false);
-        if let Err(refusal) = outcome
-            && !self.ended.get()
-        {
+        if let Err(refusal) = outcome {
             if let Some(left_out) = self.may_log(&core) {
-                let (host, subsystem, qid) = (&request.host, &request.subnqn, request.command.qid);
+                let (host, subsystem, qid) = (&*request.host, request.subnqn.as_str(), request.command.qid);
                 let status = refusal.status;
-                tracing::warn!(%host, %subsystem, qid, %status, left_out, "Connect refused");
+                tracing::warn!(host, subsystem, qid, %status, left_out, "Connect refused");
             }
             conn.complete(&core, slot, refusal);
         }
     }
 
-    async fn decide(&self, core: &Core, conn: &Rc<Conn>, slot: u16, request: &Request) -> Result<(), Completion> {
-        let target = self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?;
-        let admitted = || admit(&target, self.listen, &self.channel.borrow(), request);
-        let Admitted { subsystem, needs_proof, .. } = admitted()?;
-        if request.command.qid == 0 {
-            // A name alone must not end or hold up the sessions of a host that has a key: that follows its proof.
-            if !needs_proof {
-                settle_older(core, &subsystem, &request.host, request.data.hostid).await?;
+    /// Executes a Connect: establishes the queue, or requires authentication.
+    async fn decide(self: &Rc<Self>, core: &Core, trigger: Trigger<'_>) -> Result<(), Completion> {
+        let (target, request) = (self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?, trigger.request);
+        let admitted = self.admit(&target, request)?;
+        if !admitted.needs_proof {
+            return self.establish(core, trigger, &admitted).await;
+        }
+        // A name alone must not end or delay the sessions of a host that has a key, so an admin queue waits for nothing here.
+        let controller = match request.command.qid {
+            0 => None,
+            _ => {
+                admitted.wait_for_queue_id(core, request).await;
+                Some(admitted.controller_for_queue(self.listen, request)?)
             }
-            // Things may have changed meanwhile.
-            return self.connect_admin(core, &target, &admitted()?, conn, slot, request);
+        };
+        let cntlid = controller.as_ref().map(|controller| controller.cntlid());
+        let cntlid = cntlid.or_else(|| admitted.subsystem.next_cntlid()).ok_or(Status::INTERNAL_ERROR)?;
+        let is_known = controller.is_some() || admitted.keys.host_id() == Some(request.data.hostid);
+        let gate = Gate::shut(trigger.conn, admitted.keys.clone(), admitted.passage, self.source, is_known);
+        let secure_channel_required = admitted.passage.must_generate();
+        trigger.complete(ConnectResponse { cntlid, auth_required: true, secure_channel_required });
+        trigger.conn.queue_flush(core);
+        let controller = controller.as_ref().map(Rc::downgrade).unwrap_or_default();
+        let authentication = Authentication { gate, request: request.clone(), admitted, cntlid, controller };
+        self.authentication.replace(Some(Rc::new(authentication)));
+        self.enter(core, if is_known { &target.pools.known } else { &target.pools.authenticating }, PROOF_NS);
+        Ok(())
+    }
+
+    /// Executes a command of a connection that has yet to authenticate.
+    fn authenticate(self: Rc<Self>, core: &Core, conn: &Rc<Conn>, slot: u16, pending: Rc<Authentication>) {
+        let Some(step) = pending.gate.step(core, slot) else { return };
+        let (greeter, task_core, conn) = (Rc::clone(&self), core.clone(), Rc::clone(conn));
+        self.spawn(core, async move {
+            if !step.await {
+                return;
+            }
+            greeter.ticket.take();
+            greeter.busy.set(true);
+            let Authentication { gate, request, admitted, .. } = &*pending;
+            admitted.keys.set_host_id(request.data.hostid);
+            let trigger = Trigger { conn: &conn, slot, request, authentication: Some(&pending) };
+            if let Err(Completion { status, .. }) = greeter.establish(&task_core, trigger, admitted).await {
+                gate.fail(&task_core, &format_args!("the key is correct, but the queue cannot be connected: {status}"));
+                conn.complete(&task_core, slot, status);
+            }
+        });
+    }
+
+    /// Makes an authorized connection a queue of a controller. `before` is the outcome of the check at the Connect.
+    async fn establish(&self, core: &Core, trigger: Trigger<'_>, before: &Admitted) -> Result<(), Completion> {
+        let (target, request) = (self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?, trigger.request);
+        // The configuration can change during the authentication and during the wait.
+        let admitted = || {
+            let now = self.admit(&target, request)?;
+            let is_authorized = match trigger.authentication {
+                Some(_) => now.keys.is_same_entry(&before.keys) && now.passage == before.passage,
+                None => !now.needs_proof,
+            };
+            if is_authorized { Ok(now) } else { Err(Completion::from(Status::CONNECT_CONTROLLER_BUSY)) }
+        };
+        if request.command.qid != 0 {
+            admitted()?.wait_for_queue_id(core, request).await;
+            return self.connect_io(core, &target, &admitted()?, trigger);
         }
-        let duplicate = |c: Rc<Controller>| c.has_qid(request.command.qid);
-        if subsystem.controller(request.data.cntlid).is_some_and(duplicate) {
-            core.sleep(DUPLICATE_RETRY_NS).await;
+        let subsystem = admitted()?.subsystem;
+        if !subsystem.is_discovery() {
+            settle_older(core, &subsystem, &request.host, request.data.hostid).await?;
         }
-        self.connect_io(core, &target, &admitted()?, conn, slot, request)
+        self.connect_admin(core, &target, &admitted()?, trigger)
     }
 
     fn connect_admin(
         &self,
         core: &Core,
         target: &Rc<Target>,
-        Admitted { subsystem, passage, needs_proof }: &Admitted,
-        conn: &Rc<Conn>,
-        slot: u16,
-        request: &Request,
+        Admitted { subsystem, keys, passage, .. }: &Admitted,
+        trigger: Trigger<'_>,
     ) -> Result<(), Completion> {
-        if self.ended.get() || !conn.is_open() {
-            return Ok(());
-        }
+        let Trigger { conn, request, authentication, .. } = trigger;
         let options = target.transport().ok_or(Status::INTERNAL_ERROR)?;
-        check_sqsize(request, options.max_aq_depth)?;
-        if request.data.cntlid != CNTLID_DYNAMIC {
-            return Err(invalid(ConnectError::CNTLID));
-        }
-        // Anybody may have a discovery controller.
-        let (mut unproven, is_discovery) = (subsystem.controllers(), subsystem.is_discovery());
-        unproven.retain(|c| !c.is_ending() && (is_discovery || !c.gate.is_open() && c.host() == &*request.host));
-        if unproven.len() >= if is_discovery { DISCOVERY_MAX } else { UNPROVEN_MAX } {
-            let oldest =
-                unproven.iter().min_by_key(|c| c.gate.since).filter(|c| core.now() >= c.gate.since + MAKES_WAY_NS);
-            oldest.ok_or(Status::CONNECT_CONTROLLER_BUSY)?.end(core, "it makes way, without a proof");
-        }
         let is_twin = |c: &Rc<Controller>| {
             c.seat.borrow().is_some() && (c.hostid(), c.listen()) == (request.data.hostid, self.listen)
         };
         if target.restricts_hosts.get() && subsystem.controllers().iter().any(is_twin) {
             return Err(Status::INTERNAL_ERROR.into());
         }
-        let cntlid = subsystem.next_cntlid().ok_or(Status::INTERNAL_ERROR)?;
-        let is_let_in = !is_discovery && !needs_proof;
+        let cntlid = authentication.map(|authentication| authentication.cntlid);
+        let cntlid = cntlid.or_else(|| subsystem.next_cntlid()).ok_or(Status::INTERNAL_ERROR)?;
+        if subsystem.controller(cntlid).is_some() {
+            return Err(Status::CONNECT_CONTROLLER_BUSY.into());
+        }
+        let is_anonymous = subsystem.is_discovery() && !keys.has_any();
         let seat = || target.seat(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY);
-        let seat = is_let_in.then(seat).transpose()?;
+        let seat = (!is_anonymous).then(seat).transpose()?;
         let listener = subsystem.listener(self.listen);
         let ana =
             listener.map(|l| l.ana).unwrap_or_else(|| Arc::new(super::ana::AnaStates::new(0, Default::default())));
@@ -219,22 +277,26 @@ impl Greeter {
             ana,
             kato_ms: request.command.kato_ms,
             passage: *passage,
+            is_authenticated: keys.has_any(),
         };
         let (of, with) = (Rc::clone(target), Rc::clone(subsystem));
         let controller = Controller::new(core, of, with, options, association, Rc::clone(conn));
         controller.seat.replace(seat);
         subsystem.insert_controller(Rc::clone(&controller));
-        self.leave(core);
+        self.ticket.take();
+        if is_anonymous {
+            let weak = Rc::downgrade(&controller);
+            let evict = Rc::new(move |core: &Core| weak.upgrade().into_iter().for_each(|c| c.end(core, "evicted")));
+            // The keep alive timer is its deadline.
+            controller.ticket.replace(Some(target.pools.discovery.admit(core, self.source, None, evict)));
+        }
         target.count_admin_queue();
-        let auth_required = !controller.gate.is_open();
         conn.set_owner(controller);
-        let dw0 = ConnectResponse { cntlid, auth_required, secure_channel_required: passage.must_generate() }.dw0();
-        let flow_control = !request.command.disables_flow_control();
-        conn.session().complete_connect(slot, true, request.command.sqsize, flow_control, dw0);
+        trigger.complete(ConnectResponse { cntlid, ..Default::default() });
         conn.queue_flush(core);
-        let (host, subsystem) = (&request.host, &request.subnqn);
-        if is_let_in || self.may_log(core).is_some() {
-            tracing::info!(%host, %subsystem, cntlid, peer = ?conn.peer, "controller connected");
+        if !is_anonymous || self.may_log(core).is_some() {
+            let (host, subsystem) = (&*request.host, request.subnqn.as_str());
+            tracing::info!(host, subsystem, cntlid, peer = ?conn.peer, "controller connected");
         }
         Ok(())
     }
@@ -243,76 +305,85 @@ impl Greeter {
         &self,
         core: &Core,
         target: &Rc<Target>,
-        Admitted { subsystem, passage, .. }: &Admitted,
-        conn: &Rc<Conn>,
-        slot: u16,
-        request: &Request,
+        admitted @ Admitted { subsystem, keys, passage, .. }: &Admitted,
+        trigger: Trigger<'_>,
     ) -> Result<(), Completion> {
-        if self.ended.get() || !conn.is_open() {
-            return Ok(());
-        }
-        let qid = request.command.qid;
-        let controller = subsystem.controller(request.data.cntlid).ok_or(invalid(ConnectError::CNTLID))?;
-        check_sqsize(request, controller.options.max_queue_depth)?;
-        if controller.host() != &*request.host {
-            return Err(invalid(ConnectError::HOSTNQN));
-        }
-        // The queue's number is taken before its proof; the identifier is harder to guess than a name.
-        let keys = subsystem.keys_of(&request.host).unwrap_or_default();
-        if keys.terms().is_some() && controller.hostid() != request.data.hostid {
-            return Err(invalid(ConnectError::HOSTID));
-        }
-        let other_listener = subsystem.config.ana_reporting && controller.listen() != self.listen;
-        if !controller.takes_queues() || other_listener {
-            return Err(invalid(ConnectError::QID));
-        }
-        if qid > controller.options.io_queues() || controller.has_qid(qid) {
-            return Err(Status::INVALID_QUEUE_ID.into());
+        let Trigger { conn, request, authentication, .. } = trigger;
+        let (qid, controller) = (request.command.qid, admitted.controller_for_queue(self.listen, request)?);
+        if authentication.is_some_and(|earlier| !earlier.controller.ptr_eq(&Rc::downgrade(&controller))) {
+            return Err(invalid(ConnectError::CNTLID));
         }
         let seat = target.seat(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY)?;
+        trigger.complete(ConnectResponse { cntlid: controller.cntlid(), ..Default::default() });
         let peer = conn.peer;
         let Some((stream, mut session)) = conn.detach(core) else { return Ok(()) };
         session.set_account(controller.account.clone());
-        self.leave(core);
+        self.ticket.take();
         let queue =
             QueueRef { key: target.next_queue_key(), core: target.place_queue(subsystem), listen: self.listen.0, peer };
         let adoption = Adoption {
             key: queue.key,
             subsystem: subsystem.id,
             host: uuid::Uuid::from_bytes(controller.hostid()),
-            keys,
+            keys: keys.clone(),
             passage: *passage,
             namespaces: subsystem.namespace_uses(),
             ana: subsystem.config.ana_reporting.then(|| Arc::clone(controller.ana())),
             stream,
             session,
-            connect: slot,
-            cntlid: controller.cntlid(),
             qid,
             errors: controller.errors.clone(),
-            sqsize: request.command.sqsize,
-            flow_control: !request.command.disables_flow_control(),
         };
         controller.queue_sent(qid, queue);
         queues::sent(core, queue.key, &controller, qid, seat);
         core.post(queue.core, move |core| poll_group::adopt(core, adoption));
         Ok(())
     }
+
+    /// The subsystem that the host asks for, if it may have it.
+    fn admit(&self, target: &Target, request: &Request) -> Result<Admitted, Completion> {
+        let (subnqn, is_admin) = (request.subnqn.as_str(), request.command.qid == 0);
+        let missing =
+            if hides_existence(subnqn) { Status::CONNECT_INVALID_HOST.into() } else { invalid(ConnectError::SUBNQN) };
+        let subsystem = target.subsystem(subnqn).filter(|s| !s.is_deleting()).ok_or(missing)?;
+        // The discovery subsystem answers on every listener of the target.
+        let listens = subsystem.is_discovery() || subsystem.listener(self.listen).is_some();
+        let passage = self.channel.borrow().passage(&request.host, &subsystem, self.listen, is_admin);
+        let passage =
+            passage.filter(|_| subsystem.allows(&request.host) && listens).ok_or(Status::CONNECT_INVALID_HOST)?;
+        if subsystem.has_moved_away() {
+            return Err(Status::CONNECT_CONTROLLER_BUSY.into());
+        }
+        if is_admin {
+            check_sqsize(request, target.transport().ok_or(Status::INTERNAL_ERROR)?.max_aq_depth)?;
+            if request.data.cntlid != CNTLID_DYNAMIC {
+                return Err(invalid(ConnectError::CNTLID));
+            }
+        }
+        let keys = subsystem.keys_of(&request.host).unwrap_or_default();
+        Ok(Admitted { needs_proof: passage.needs_proof(&keys), subsystem, keys, passage })
+    }
 }
 
 impl Owner for Greeter {
     fn execute(self: Rc<Self>, core: &Core, conn: &Rc<Conn>, slot: u16) {
+        if self.busy.get() {
+            return conn.complete(core, slot, Status::COMMAND_SEQUENCE_ERROR);
+        }
+        let authentication = self.authentication.borrow().clone();
+        if let Some(authentication) = authentication {
+            return self.authenticate(core, conn, slot, authentication);
+        }
         let parsed = {
             let session = conn.session();
             let data = session.data(slot).map(|d| d.to_vec()).unwrap_or_default();
             Request::parse(session.sqe(slot), &data)
         };
         match parsed {
-            Ok(request) if !self.busy.replace(true) => {
-                let (task_core, conn) = (core.clone(), Rc::clone(conn));
-                core.spawn(async move { self.connect(task_core, conn, slot, request).await });
+            Ok(request) => {
+                self.busy.set(true);
+                self.spawn(core, Rc::clone(&self).connect(core.clone(), Rc::clone(conn), slot, request));
             }
-            Ok(_) => conn.complete(core, slot, Status::COMMAND_SEQUENCE_ERROR),
             Err(refusal) => {
                 if let Some(left_out) = self.may_log(core) {
                     let (peer, status, dw0) = (conn.peer, refusal.status, refusal.dw0);
@@ -323,13 +394,13 @@ impl Owner for Greeter {
         }
     }
 
-    fn lost(self: Rc<Self>, core: &Core, conn: &Rc<Conn>) {
-        self.drop_conn(core, conn);
+    fn lost(self: Rc<Self>, core: &Core, _conn: &Rc<Conn>) {
+        self.close(core);
     }
 }
 
 /// A Connect.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Request {
     command: Connect,
     data: ConnectData,
@@ -365,26 +436,53 @@ fn host_name(field: &[u8]) -> Option<Rc<str>> {
     std::str::from_utf8(&field[..end]).ok().map(Into::into)
 }
 
+/// Whether a missing subsystem of this name is reported like one that denies the host, so that a peer cannot probe for volume names.
+///
+/// Other subsystems keep the two errors apart: an engine takes a denial by a replica to mean that it was fenced.
+pub(super) fn hides_existence(subnqn: &str) -> bool {
+    subnqn.starts_with(VOLUME_PREFIX)
+}
+
 /// A Connect that may go on.
 struct Admitted {
     subsystem: Rc<Subsystem>,
+    keys: HostKeys,
     passage: Passage,
     needs_proof: bool,
 }
 
-/// The subsystem that the host asks for, if it may have it.
-fn admit(target: &Target, listen: Address, channel: &Channel, request: &Request) -> Result<Admitted, Completion> {
-    let subsystem = target.subsystem(request.subnqn.as_str()).filter(|s| !s.is_deleting());
-    let subsystem = subsystem.ok_or(invalid(ConnectError::SUBNQN))?;
-    // The discovery subsystem answers on every listener of the target.
-    let listens = subsystem.is_discovery() || subsystem.listener(listen).is_some();
-    let passage = channel.passage(&request.host, &subsystem, listen, request.command.qid == 0);
-    let passage = passage.filter(|_| subsystem.allows(&request.host) && listens).ok_or(Status::CONNECT_INVALID_HOST)?;
-    if subsystem.has_moved_away() {
-        return Err(Status::CONNECT_CONTROLLER_BUSY.into());
+impl Admitted {
+    /// The controller that the Connect of an I/O queue names, if it belongs to the same host.
+    fn own_controller(&self, request: &Request) -> Result<Rc<Controller>, Completion> {
+        let controller = self.subsystem.controller(request.data.cntlid).ok_or(invalid(ConnectError::CNTLID))?;
+        let is_same_host = controller.host() == &*request.host;
+        // One error for all cases: a peer that lacks the key and the host ID does not learn which controllers exist.
+        if self.needs_proof && !(is_same_host && controller.hostid() == request.data.hostid) {
+            return Err(invalid(ConnectError::CNTLID));
+        }
+        if is_same_host { Ok(controller) } else { Err(invalid(ConnectError::HOSTNQN)) }
     }
-    let needs_proof = passage.needs_proof(&subsystem.keys_of(&request.host).unwrap_or_default());
-    Ok(Admitted { subsystem, passage, needs_proof })
+
+    /// Gives a queue that the host has just closed a moment to release its ID.
+    async fn wait_for_queue_id(&self, core: &Core, request: &Request) {
+        if self.own_controller(request).is_ok_and(|controller| controller.has_qid(request.command.qid)) {
+            core.sleep(DUPLICATE_RETRY_NS).await;
+        }
+    }
+
+    /// The controller that the Connect of an I/O queue names, if it can take that queue now.
+    fn controller_for_queue(&self, listen: Address, request: &Request) -> Result<Rc<Controller>, Completion> {
+        let (qid, controller) = (request.command.qid, self.own_controller(request)?);
+        check_sqsize(request, controller.options.max_queue_depth)?;
+        let other_listener = self.subsystem.config.ana_reporting && controller.listen() != listen;
+        if !controller.takes_queues() || other_listener {
+            return Err(invalid(ConnectError::QID));
+        }
+        if qid > controller.options.io_queues() || controller.has_qid(qid) {
+            return Err(Status::INVALID_QUEUE_ID.into());
+        }
+        Ok(controller)
+    }
 }
 
 fn check_sqsize(request: &Request, depth: u16) -> Result<(), Completion> {
@@ -393,17 +491,11 @@ fn check_sqsize(request: &Request, depth: u16) -> Result<(), Completion> {
 }
 
 /// Waits until everything has completed that older connections of the same host to the subsystem had brought in.
-pub(super) async fn settle_older(
-    core: &Core,
-    subsystem: &Subsystem,
-    host: &str,
-    hostid: [u8; 16],
-) -> Result<(), Completion> {
+async fn settle_older(core: &Core, subsystem: &Subsystem, host: &str, hostid: [u8; 16]) -> Result<(), Completion> {
     if host.starts_with(ENGINE_HOST_PREFIX) {
         // An engine has one session per replica (rule 13): what its older ones still have on the way, in the network too,
         // must not arrive after a write of the new one.
-        let same = |c: &Controller| c.host() == host && (c.gate.is_open() || !c.queues().is_empty());
-        let ended = subsystem.end_controllers(core, SETTLE_NS, same).await;
+        let ended = subsystem.end_controllers(core, SETTLE_NS, |c| c.host() == host).await;
         return ended.map_err(|_| Status::CONNECT_CONTROLLER_BUSY.into());
     }
     let same_host = |c: &Rc<Controller>| c.host() == host && c.hostid() == hostid;

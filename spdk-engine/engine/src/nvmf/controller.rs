@@ -1,4 +1,4 @@
-//! Controllers: what a host's Connect to the admin queue makes. Control core only.
+//! Controllers, each created by a host's Connect to the admin queue and, if the host has a key, its authentication. Control core only.
 //!
 //! *States.* connected → enabled (CC.EN) ⇄ disabled → ended. A controller ends when its admin connection does, when its
 //! keep alive timer expires, or when the target wants it to.
@@ -32,6 +32,7 @@ use super::queues::{QueueKey, QueueRef};
 use super::session::Account;
 use super::subsystem::Subsystem;
 use super::target::Target;
+use crate::listener::Ticket;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::timer::TimerId;
@@ -53,6 +54,8 @@ pub struct Association {
     pub ana: Arc<AnaStates>,
     pub kato_ms: u32,
     pub passage: Passage,
+    /// The host has authenticated with DH-HMAC-CHAP or TLS, rather than only named itself.
+    pub is_authenticated: bool,
 }
 
 /// A controller; see the module.
@@ -68,8 +71,10 @@ pub struct Controller {
     pub errors: ErrorLog,
     /// Shared by the controllers of its host.
     pub account: Account,
-    /// Of its admin queue, once it was let in.
+    /// The connection permit of its admin queue, unless it is an unauthenticated discovery controller.
     pub seat: RefCell<Option<Seat>>,
+    /// The entry of an unauthenticated discovery controller in its pool.
+    pub ticket: RefCell<Option<Ticket>>,
     pub inbox: RefCell<super::reservation::Inbox>,
     cc: Cell<Configuration>,
     csts: Cell<ControllerStatus>,
@@ -115,7 +120,8 @@ impl Controller {
             account: sibling.map(|sibling| sibling.account.clone()).unwrap_or_default(),
             errors: ErrorLog::default(),
             seat: RefCell::default(),
-            gate: Gate::new(core, &conn, subsystem.keys_of(&association.host).unwrap_or_default(), association.passage),
+            ticket: RefCell::default(),
+            gate: Gate::open(&conn, subsystem.keys_of(&association.host).unwrap_or_default(), association.passage),
             features: Features::new(association.hostid),
             events,
             target,
@@ -154,6 +160,11 @@ impl Controller {
         self.association.hostid
     }
 
+    /// Whether the host has authenticated with a key.
+    pub fn is_authenticated(&self) -> bool {
+        self.association.is_authenticated
+    }
+
     /// The listener that the admin queue came by.
     pub fn listen(&self) -> Address {
         self.association.listen
@@ -186,12 +197,6 @@ impl Controller {
     /// Whether it has ended with all its I/O.
     pub fn is_gone(&self) -> bool {
         self.gone.get()
-    }
-
-    /// Counts its admin queue against the limits, after its proof; false when there is no room.
-    pub fn take_seat(&self) -> bool {
-        self.seat.replace(self.target.seat(&self.subsystem, self.host(), self.listen()));
-        self.seat.borrow().is_some()
     }
 
     /// Its connections that count against the limits.
@@ -258,9 +263,10 @@ impl Controller {
         if self.ending.replace(true) {
             return;
         }
-        // Anybody can make the others.
+        self.ticket.take();
+        // Any peer can create a controller without a permit, so those are not logged.
         if self.seat.take().is_some() {
-            tracing::info!(nqn = %self.subsystem.nqn(), cntlid = self.cntlid(), host = %self.host(), why, "controller ends");
+            tracing::info!(nqn = %self.subsystem.nqn(), cntlid = self.cntlid(), host = self.host(), why, "controller ends");
         }
         for timer in [self.keep_alive_timer.take(), self.association_timer.take()].into_iter().flatten() {
             core.cancel(timer);

@@ -1,6 +1,8 @@
 //! The discovery log page.
 //!
-//! *Invariants.* A host sees only what it may connect to, and whether it needs TLS there. The page changes only together with its generation.
+//! *Invariants.* A host sees only what it may connect to, and whether it needs TLS there. Any peer can claim a host NQN, so a
+//! subsystem at which the host has keys is listed only if the host has authenticated to the discovery subsystem. The page changes only
+//! together with its generation.
 
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog, ExtendedAttribute, exattype};
 use serde::Deserialize;
@@ -39,7 +41,9 @@ pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
     let mut entries = Vec::new();
     let mut labels = Vec::new();
     for subsystem in target.subsystems() {
-        if subsystem.is_deleting() || !subsystem.allows(controller.host()) {
+        let has_keys = subsystem.keys_of(controller.host()).is_some_and(|keys| keys.has_any());
+        if subsystem.is_deleting() || !subsystem.allows(controller.host()) || has_keys && !controller.is_authenticated()
+        {
             continue;
         }
         let mut listeners = subsystem.listeners();

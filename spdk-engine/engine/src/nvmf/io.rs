@@ -20,7 +20,7 @@ pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16) {
     let sqe = *queue.conn.session().sqe(slot);
     if queue.gate.stops(&sqe) {
         queue.fail_second(core, slot);
-        return queue.gate.answer(core, slot, async { true });
+        return queue.gate.answer(core, slot);
     }
     let namespace = match check(queue, &sqe) {
         Ok(namespace) => namespace,

@@ -1,20 +1,29 @@
-//! What hosts and strangers may have of the target (`addax_nvmf_set_limits`). Control core only.
+//! Limits for hosts and for unauthenticated connections (`addax_nvmf_set_limits`). Control core only.
 //!
-//! *Invariants.* Only who was let in counts against the limits of connections, so that no stranger can use them up. What strangers can
-//! ask for, connections and discovery, is paced instead: a connection that is let in gives its turn back.
+//! *Invariants.* Only authorized hosts count against the connection limits. Unauthenticated connections are in the [`Pools`] instead.
+//! Accepting is never rate-limited: a flood would fill the kernel's backlog, and the kernel would then drop the connections of hosts too.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::net::IpAddr;
 use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::listener::Pool;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
-/// Discovery controllers at once.
+/// Connections that have not completed a Connect command.
+pub const CONNECTING_MAX: usize = 1024;
+/// Connections that have completed a Connect command and have yet to authenticate, in each of their two pools.
+pub const AUTHENTICATING_MAX: usize = 1024;
+/// Unauthenticated discovery controllers.
 pub const DISCOVERY_MAX: usize = 256;
-/// Turns that are saved up, in seconds of their rate.
+/// Burst of discovery commands, in seconds of their rate.
 const BURST_S: Nanos = 2;
-/// Turns within a second beyond which there is a storm.
+/// Longest pause of a discovery controller. Without it, a flood would leave a debt that blocks its address long afterwards.
+const PAUSE_NS_MAX: Nanos = NANOS_PER_S;
+/// Unauthorized connections within a second above which a listener accepts in batches.
 const STORM: u32 = 50;
 
 /// The limits; 0 is none.
@@ -25,13 +34,34 @@ pub struct ConnectionLimits {
     pub connections_per_host: u32,
     /// Those of all hosts and subsystems at one address.
     pub connections_per_listener: u32,
-    /// Connections at one address that are not let in; and commands of all discovery controllers.
+    /// Commands per second of the unauthenticated discovery controllers of one source address. 0 also disables batched accepts.
     pub strangers_per_sec: u32,
 }
 
 impl Default for ConnectionLimits {
     fn default() -> Self {
         Self { connections_per_host: 1024, connections_per_listener: 65_536, strangers_per_sec: 1000 }
+    }
+}
+
+/// The unauthenticated connections of all listeners. Each stage has its own pool, so that a flood of idle connections does not evict a
+/// host that is authenticating, even at the same address.
+pub struct Pools {
+    pub connecting: Rc<Pool>,
+    pub authenticating: Rc<Pool>,
+    /// Authenticating connections that have presented the host ID of a host that authenticated earlier.
+    pub known: Rc<Pool>,
+    pub discovery: Rc<Pool>,
+}
+
+impl Default for Pools {
+    fn default() -> Self {
+        Self {
+            connecting: Pool::new("NVMe/TCP", CONNECTING_MAX),
+            authenticating: Pool::new("NVMe/TCP authentication", AUTHENTICATING_MAX),
+            known: Pool::new("NVMe/TCP authentication of known hosts", AUTHENTICATING_MAX),
+            discovery: Pool::new("NVMe/TCP discovery", DISCOVERY_MAX),
+        }
     }
 }
 
@@ -57,40 +87,48 @@ pub fn has_room(count: usize, most: u32) -> bool {
     most == 0 || count < most as usize
 }
 
-/// A rate of turns, as a clock that says until when they are spent; it runs [`BURST_S`] ahead.
+/// A rate limit for each source address: the time until which its allowance is spent. That time may run [`BURST_S`] ahead.
 #[derive(Debug, Default)]
-pub struct Pace {
-    spent_until: Cell<Nanos>,
-    /// The second of the last turn, and the turns in it.
-    lately: Cell<(Nanos, u32)>,
-}
-
-fn interval(per_second: u32) -> Nanos {
-    NANOS_PER_S.checked_div(per_second.into()).unwrap_or(0)
-}
+pub struct Pace(RefCell<HashMap<Option<IpAddr>, Nanos>>);
 
 impl Pace {
-    /// Takes a turn; how long to wait before the next.
-    pub fn spend(&self, now: Nanos, per_second: u32) -> Nanos {
-        self.lately.set((now / NANOS_PER_S, self.turns_lately(now).saturating_add(u32::from(per_second > 0))));
-        self.spent_until.set(self.spent_until.get().max(now) + interval(per_second));
-        self.spent_until.get().saturating_sub(now + BURST_S * NANOS_PER_S)
+    /// Counts a command, and returns how long the source has to wait before the next.
+    pub fn spend(&self, source: Option<IpAddr>, now: Nanos, per_second: u32) -> Nanos {
+        let mut sources = self.0.borrow_mut();
+        if !sources.contains_key(&source) {
+            sources.retain(|_, spent_until| *spent_until > now);
+        }
+        let spent_until = sources.entry(source).or_default();
+        let (interval, burst_end) =
+            (NANOS_PER_S.checked_div(per_second.into()).unwrap_or(0), now + BURST_S * NANOS_PER_S);
+        *spent_until = (now.max(*spent_until) + interval).min(burst_end + PAUSE_NS_MAX);
+        spent_until.saturating_sub(burst_end)
+    }
+}
+
+/// The current second, and the connections that a listener has accepted in it and not authorized.
+#[derive(Debug, Default)]
+pub struct Arrivals(Cell<(Nanos, u32)>);
+
+impl Arrivals {
+    /// Counts an accepted connection.
+    pub fn accepted(&self, now: Nanos) {
+        self.0.set((now / NANOS_PER_S, self.count(now).saturating_add(1)));
     }
 
-    /// Whether turns are taken so often that it pays to gather them: each wake-up interrupts the I/O of a processor.
+    /// Discounts a connection that was authorized.
+    pub fn authorized(&self) {
+        self.0.update(|(second, count)| (second, count.saturating_sub(1)));
+    }
+
+    /// Whether connections arrive so often that it pays to accept them in batches: each wake-up interrupts the I/O of a CPU.
     pub fn is_stormy(&self, now: Nanos) -> bool {
-        self.turns_lately(now) > STORM
+        self.count(now) > STORM
     }
 
-    fn turns_lately(&self, now: Nanos) -> u32 {
-        let (second, turns) = self.lately.get();
-        if second == now / NANOS_PER_S { turns } else { 0 }
-    }
-
-    /// Gives a turn back.
-    pub fn refund(&self, per_second: u32) {
-        self.lately.update(|(second, turns)| (second, turns.saturating_sub(1)));
-        self.spent_until.update(|until| until.saturating_sub(interval(per_second)));
+    fn count(&self, now: Nanos) -> u32 {
+        let (second, count) = self.0.get();
+        if second == now / NANOS_PER_S { count } else { 0 }
     }
 }
 
@@ -98,33 +136,25 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// Turns in ten seconds of one who never rests, and gets so many of every ten back.
-    fn turns(refunded: usize) -> usize {
+    #[test]
+    fn a_storm_counts_unauthorized_connections_and_ends_with_its_second() {
+        let arrivals = Arrivals::default();
+        (0..=STORM).for_each(|_| arrivals.accepted(0));
+        assert!(arrivals.is_stormy(1) && !arrivals.is_stormy(NANOS_PER_S));
+        arrivals.authorized();
+        assert!(!arrivals.is_stormy(1));
+    }
+
+    #[test]
+    fn each_source_is_paced_separately() {
         let (pace, mut now, mut count) = (Pace::default(), 0, 0);
         while now < 10 * NANOS_PER_S {
-            now += pace.spend(now, 100).max(1_000_000);
-            if count % 10 < refunded {
-                pace.refund(100);
-            }
+            now += pace.spend(Some([127, 0, 0, 2].into()), now, 100).max(1_000_000);
             count += 1;
         }
-        count
-    }
-
-    #[test]
-    fn a_storm_is_of_turns_that_are_kept_and_ends_with_its_second() {
-        let pace = Pace::default();
-        (0..=STORM).for_each(|_| _ = pace.spend(0, 1000));
-        assert!(pace.is_stormy(1) && !pace.is_stormy(NANOS_PER_S));
-        pace.refund(1000);
-        assert!(!pace.is_stormy(1));
-    }
-
-    #[test]
-    fn only_turns_that_are_kept_are_paced() {
-        assert_eq!(turns(0), 1200);
-        assert!((2390..=2410).contains(&turns(5)), "{}", turns(5));
-        assert_eq!(turns(10), 10_000);
-        assert_eq!(Pace::default().spend(0, 0), 0);
+        assert_eq!(count, 1200);
+        assert_eq!(pace.spend(Some([127, 0, 0, 1].into()), now, 100), 0);
+        assert_eq!(Pace::default().spend(None, 0, 0), 0);
+        assert_eq!((0..100_000).map(|_| pace.spend(None, now, 100)).max(), Some(PAUSE_NS_MAX));
     }
 }

@@ -3,7 +3,7 @@
 //! | Module | Job | Core |
 //! |---|---|---|
 //! | [`target`], [`subsystem`] | subsystems, listening sockets, hosts, namespaces | control |
-//! | [`connect`], `secure`, [`limits`] | connections up to their Connect; TLS; how many | control |
+//! | [`connect`], `secure`, [`limits`] | connections up to their Connect and authentication; TLS; how many | control |
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`], [`events`], [`discovery`] | admin queues | control |
 //! | [`poll_group`], [`io`], `sequences`, `fused`, `holds` | I/O queues | data |
 //! | [`session`] | the PDU state machine, without I/O | both |
@@ -13,8 +13,8 @@
 //! | [`queues`], [`ana`], [`errors`], [`log_limit`] | what both sides share | both |
 //! | [`rpc`] | `nvmf_*` methods, saved configuration | control |
 //!
-//! *Flow.* A connection is accepted on the control core and stays there up to its Connect. An admin queue stays; an I/O
-//! queue moves, socket and session together, to the data core where the subsystem's devices are at home, or to the next
+//! *Flow.* A connection is accepted on the control core and stays there up to its Connect and authentication. An admin
+//! queue stays; an I/O queue moves, socket and session together, to the data core where the subsystem's devices are at home, or to the next
 //! one in turn. From then on the two sides talk by messages only.
 //!
 //! *Invariants.* Hosts that are not on a subsystem's list are refused (deny by default). Taking a host, a listener, a

@@ -52,7 +52,7 @@ pub struct NamespaceUse {
     pub reservations: Option<Arc<Reservations>>,
 }
 
-/// An I/O queue on its way to its data core: a connection whose Connect was accepted and is to be answered there.
+/// An I/O queue on its way to its data core: an authorized connection whose session holds the response that tells the host so.
 #[derive(Debug)]
 pub struct Adoption {
     pub key: QueueKey,
@@ -64,14 +64,8 @@ pub struct Adoption {
     pub ana: Option<Arc<AnaStates>>,
     pub stream: Box<dyn Stream>,
     pub session: Session,
-    /// The slot of the Connect.
-    pub connect: u16,
-    pub cntlid: u16,
     pub qid: u16,
     pub errors: ErrorLog,
-    /// Queue size, 0's based.
-    pub sqsize: u16,
-    pub flow_control: bool,
 }
 
 /// What `nvmf_get_stats` tells of one group.
@@ -152,7 +146,7 @@ fn group(core: &Core) -> Rc<PollGroup> {
     core.local(PollGroup::default)
 }
 
-/// Takes over a queue and answers its Connect.
+/// Takes over a queue and sends its pending response.
 pub fn adopt(core: &Core, adoption: Adoption) {
     let group = group(core);
     let table = group.table(core, adoption.subsystem, &adoption.namespaces);
@@ -163,7 +157,7 @@ pub fn adopt(core: &Core, adoption: Adoption) {
         qid: adoption.qid,
         errors: adoption.errors,
         host: adoption.host,
-        gate: Gate::new(core, &conn, adoption.keys, adoption.passage),
+        gate: Gate::open(&conn, adoption.keys, adoption.passage),
         conn: Rc::clone(&conn),
         table,
         ana: adoption.ana,
@@ -177,14 +171,6 @@ pub fn adopt(core: &Core, adoption: Adoption) {
     let mut stats = group.stats.get();
     stats.io_qpairs += 1;
     group.stats.set(stats);
-    let (sqsize, flow_control) = (adoption.sqsize, adoption.flow_control);
-    let dw0 = nvme_wire::fabrics::ConnectResponse {
-        cntlid: adoption.cntlid,
-        auth_required: !queue.gate.is_open(),
-        ..Default::default()
-    }
-    .dw0();
-    conn.session().complete_connect(adoption.connect, false, sqsize, flow_control, dw0);
     conn.queue_flush(core);
     conn.start(core, queue);
 }

@@ -18,6 +18,7 @@ use nvme_auth::psk::{Psk, names};
 
 use super::address::Address;
 use super::auth::Passage;
+use super::connect::hides_existence;
 use super::subsystem::Subsystem;
 use super::target::Target;
 use crate::keyring::tls_key;
@@ -68,7 +69,10 @@ fn choose(target: &Target, identities: &[Vec<u8>]) -> Option<(Vec<Key>, Channel)
     let mut is_denied = false;
     for identity in identities {
         let Some((host, subnqn)) = names(identity) else { continue };
-        let Some(subsystem) = target.subsystem(subnqn).filter(|subsystem| !subsystem.is_deleting()) else { continue };
+        let Some(subsystem) = target.subsystem(subnqn).filter(|subsystem| !subsystem.is_deleting()) else {
+            is_denied |= hides_existence(subnqn);
+            continue;
+        };
         is_denied |= !subsystem.allows(host);
         for psk in subsystem.keys_of(host).unwrap_or_default().accepted() {
             let keys: Vec<Key> = psk.candidates(identity).into_iter().map(tls_key).collect();

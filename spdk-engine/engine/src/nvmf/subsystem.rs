@@ -459,7 +459,7 @@ impl Subsystem {
         self.controllers.borrow().get(&cntlid).cloned()
     }
 
-    /// The next unused controller number; none when all are taken.
+    /// The next unused controller number; none when all are taken. The number is not reserved.
     #[must_use]
     pub fn next_cntlid(&self) -> Option<u16> {
         let controllers = self.controllers.borrow();

@@ -1,10 +1,10 @@
 //! The target: transport, subsystems, listening sockets, referrals. Control core only.
 //!
 //! *Invariants.* One socket per address, shared by all subsystems that listen there, closed with the last of them.
-//! Connections that are not part of a controller yet are bounded ([`UNASSOCIATED_MAX`]). The discovery subsystem always
+//! Connections that are not part of a controller yet are bounded ([`Pools`]). The discovery subsystem always
 //! exists.
 //!
-//! *When things fail.* When the process is out of descriptors, accepting goes on after [`ACCEPT_RETRY_NS`].
+//! *When things fail.* When the process is out of descriptors, accepting is retried ([`accept_failed`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -19,27 +19,22 @@ use serde_json::Value;
 use super::address::Address;
 use super::conn::Conn;
 use super::connect::Greeter;
-use super::limits::{self, ConnectionLimits, Pace, Seat, Seats};
+use super::limits::{self, Arrivals, ConnectionLimits, Pace, Pools, Seat, Seats};
 use super::log_limit::LogLimit;
 use super::options::TransportOptions;
 use super::queues::QueueKey;
 use super::subsystem::{DRAIN_NS, Host, Subsystem, SubsystemConfig, SubsystemError};
 use crate::app::App;
 use crate::bdev::registry::Registry;
+use crate::listener::accept_failed;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Listener, Net};
 use crate::reactor::{Core, CoreId, OnReady, WatchId};
 
-/// Connections that may be without a controller at once.
-pub const UNASSOCIATED_MAX: usize = 1024;
-/// From what age such a connection makes way for a new one.
-pub const MAKES_WAY_NS: Nanos = 1000 * NANOS_PER_MS;
 /// Connections accepted per readiness event.
 const ACCEPTS_MAX: usize = 16;
-/// The shortest pause of a paced listener: a core that wakes for every connection would take more from others.
+/// The pause between two batches in a storm: a core that wakes for every connection would take more from others.
 const ACCEPT_PAUSE_NS: Nanos = 10 * NANOS_PER_MS;
-/// When to accept again after an error.
-const ACCEPT_RETRY_NS: Nanos = 100 * NANOS_PER_MS;
 /// Subsystems by default, the discovery subsystem not counted: one for each volume and for each replica of a node.
 const SUBSYSTEMS_MAX: u32 = 1 << 16;
 
@@ -75,8 +70,7 @@ pub struct Target {
     retry_delays: Cell<[u16; 3]>,
     config: RefCell<Option<Value>>,
     admin_qpairs: Cell<u64>,
-    /// Connections without a controller and when they came, oldest first.
-    unassociated: RefCell<BTreeMap<u64, (Nanos, Weak<Conn>)>>,
+    pub pools: Pools,
     pub limits: Cell<ConnectionLimits>,
     /// `dup_host_policy` is `restrict_per_listener`.
     pub restricts_hosts: Cell<bool>,
@@ -133,7 +127,7 @@ impl Target {
             retry_delays: Cell::new([0; 3]),
             config: RefCell::new(None),
             admin_qpairs: Cell::new(0),
-            unassociated: RefCell::default(),
+            pools: Pools::default(),
             limits: Cell::default(),
             restricts_hosts: Cell::new(false),
             discovery_filters: RefCell::default(),
@@ -346,7 +340,7 @@ impl Target {
             watch: Cell::new(None),
             users: Cell::new(1),
             seats: Seats::default(),
-            pace: Pace::default(),
+            arrivals: Arrivals::default(),
             target: Rc::downgrade(self),
         });
         socket.set_watched(&self.core, true);
@@ -410,24 +404,13 @@ impl Target {
     // Counters.
 
     pub fn stats(&self) -> AdminStats {
-        AdminStats { admin_qpairs: self.admin_qpairs.get(), unassociated: self.unassociated.borrow().len() }
+        let unassociated = self.pools.connecting.count() + self.pools.authenticating.count() + self.pools.known.count();
+        AdminStats { admin_qpairs: self.admin_qpairs.get(), unassociated }
     }
 
     /// An admin queue was connected.
     pub fn count_admin_queue(&self) {
         self.admin_qpairs.set(self.admin_qpairs.get() + 1);
-    }
-
-    /// A connection without a controller has come; its number for [`Self::greeted`].
-    pub fn greet(&self, conn: &Rc<Conn>) -> u64 {
-        let number = self.next_id();
-        self.unassociated.borrow_mut().insert(number, (self.core.now(), Rc::downgrade(conn)));
-        number
-    }
-
-    /// The connection has a controller now, or has ended.
-    pub fn greeted(&self, number: u64) {
-        self.unassociated.borrow_mut().remove(&number);
     }
 
     /// Lets one more connection of a host in, if the limits allow it.
@@ -436,26 +419,19 @@ impl Target {
         let of_host = subsystem.controllers().iter().filter(|c| c.host() == host).map(|c| c.seats()).sum();
         let sockets = self.sockets.borrow();
         let socket = sockets.get(&listen).filter(|_| limits::has_room(of_host, most.connections_per_host))?;
-        socket.seats.take(most.connections_per_listener).inspect(|_| socket.pace.refund(most.strangers_per_sec))
+        socket.seats.take(most.connections_per_listener).inspect(|_| socket.arrivals.authorized())
     }
 
     /// A discovery controller has sent a command.
     pub fn pace_discovery(&self, conn: &Rc<Conn>) {
-        let wait = self.discovery_pace.spend(self.core.now(), self.limits.get().strangers_per_sec);
+        let wait = self.discovery_pace.spend(
+            conn.peer.map(|peer| peer.ip()),
+            self.core.now(),
+            self.limits.get().strangers_per_sec,
+        );
         if wait > 0 {
             conn.pause(&self.core, wait);
         }
-    }
-
-    /// Whether one more connection can be taken. The oldest makes way if it has had its time, or idle ones would lock all hosts out.
-    fn make_room(&self) -> bool {
-        let is_full = || self.unassociated.borrow().len() >= UNASSOCIATED_MAX;
-        let oldest = self.unassociated.borrow().values().next().cloned();
-        let due = oldest.filter(|(came, _)| is_full() && self.core.now() >= came + MAKES_WAY_NS);
-        if let Some(conn) = due.and_then(|(_, conn)| conn.upgrade()) {
-            conn.lost(&self.core);
-        }
-        !is_full()
     }
 
     /// Hosts of a subsystem, oldest first, as configuration replays them.
@@ -474,7 +450,7 @@ struct ListenSocket {
     watch: Cell<Option<WatchId>>,
     users: Cell<usize>,
     seats: Seats,
-    pace: Pace,
+    arrivals: Arrivals,
     target: Weak<Target>,
 }
 
@@ -502,27 +478,17 @@ impl ListenSocket {
                 Some(listener) => listener.accept(),
                 None => return,
             };
-            if accepted.is_ok() {
-                wait = self.pace.spend(core.now(), target.limits.get().strangers_per_sec);
+            if accepted.is_ok() && target.limits.get().strangers_per_sec > 0 {
+                self.arrivals.accepted(core.now());
             }
+            let is_stormy = self.arrivals.is_stormy(core.now());
             match accepted {
-                // Most of a storm has left before its turn, and must not make others go.
-                Ok(stream) if self.pace.is_stormy(core.now()) && stream.has_hung_up() => {}
-                Ok(stream) if !target.make_room() => {
-                    if let Some(left_out) = target.refusals.allow(core.now()) {
-                        tracing::warn!(peer = ?stream.peer_addr().ok(), left_out, "too many connections without a controller");
-                    }
-                }
+                // Most connections of a storm are already closed, and must not evict others.
+                Ok(stream) if is_stormy && stream.has_hung_up() => {}
                 Ok(stream) => Greeter::start(core, &target, self.address, stream),
-                Err(error) if error.kind() == ErrorKind::WouldBlock && !self.pace.is_stormy(core.now()) => {
-                    return self.set_watched(core, true);
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => wait = ACCEPT_PAUSE_NS,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => {
-                    tracing::warn!(address = ?self.address, %error, "cannot accept a connection");
-                    wait = ACCEPT_RETRY_NS;
-                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock && is_stormy => wait = ACCEPT_PAUSE_NS,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return self.set_watched(core, true),
+                Err(error) => wait = accept_failed(core, "NVMe/TCP", &error),
             }
             if wait > 0 {
                 break;
@@ -535,7 +501,7 @@ impl ListenSocket {
         if wait == 0 {
             return core.defer(resume);
         }
-        core.after(wait.max(ACCEPT_PAUSE_NS), Rc::new(resume));
+        core.after(wait, Rc::new(resume));
     }
 }
 

@@ -22,6 +22,7 @@ mod courtesy;
 pub mod disk;
 pub mod driver;
 mod exec;
+pub mod fair;
 mod hot;
 pub mod idle;
 pub mod mail;

@@ -9,7 +9,7 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 
@@ -45,6 +45,17 @@ impl Piece<'_> {
 /// Most pieces that one [`Stream::send`] takes.
 pub const MAX_PIECES: usize = 64;
 
+/// The origin of a connection, by which resources are shared among unauthenticated peers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// The IP address of a TCP peer.
+    Address(IpAddr),
+    /// The process ID of a Unix socket's peer; 0 for all processes outside this PID namespace.
+    Process(i32),
+    /// The peer has already reset the connection.
+    Unknown,
+}
+
 /// A connected byte stream.
 pub trait Stream: Send + Debug {
     /// Receives into plain memory.
@@ -62,6 +73,10 @@ pub trait Stream: Send + Debug {
     fn local_addr(&self) -> io::Result<SocketAddr>;
     /// The other end; unspecified for Unix sockets.
     fn peer_addr(&self) -> io::Result<SocketAddr>;
+    /// The origin of an accepted connection.
+    fn source(&self) -> Source {
+        self.peer_addr().map_or(Source::Unknown, |peer| Source::Address(peer.ip()))
+    }
     /// Whether the other end is known to have closed, whatever it has sent before.
     fn has_hung_up(&self) -> bool {
         false
@@ -95,7 +110,7 @@ const SOCKET_BUFFER_BYTES: libc::c_int = 2 << 20;
 /// Silence after which the kernel asks whether a peer is still there.
 const KEEP_ALIVE_SECONDS: u32 = 60;
 /// Connections that may wait to be accepted.
-const BACKLOG: i32 = 512;
+const BACKLOG: i32 = 4096;
 
 impl Net for KernelNet {
     fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>> {
@@ -103,7 +118,7 @@ impl Net for KernelNet {
         let fd = tcp_socket(&addr)?;
         s::setsockopt(&fd, s::sockopt::ReuseAddr, &true)?;
         s::bind(fd.as_raw_fd(), &s::SockaddrStorage::from(addr))?;
-        s::listen(&fd, s::Backlog::new(BACKLOG)?)?;
+        s::listen(&fd, s::Backlog::new(BACKLOG).unwrap_or(s::Backlog::MAXCONN))?;
         Ok(Box::new(TcpListener::from(fd)))
     }
 
@@ -180,8 +195,13 @@ fn no_address() -> SocketAddr {
     SocketAddr::from(([0, 0, 0, 0], 0))
 }
 
+fn peer_process(stream: &UnixStream) -> Source {
+    use nix::sys::socket::{getsockopt, sockopt};
+    getsockopt(stream, sockopt::PeerCredentials).map_or(Source::Unknown, |peer| Source::Process(peer.pid()))
+}
+
 macro_rules! kernel_stream {
-    ($stream:ty, $local:expr, $peer:expr) => {
+    ($stream:ty, $local:expr, $peer:expr $(, $source:expr)?) => {
         impl Stream for $stream {
             fn recv(&mut self, into: &mut [u8]) -> io::Result<usize> {
                 io::Read::read(self, into)
@@ -204,6 +224,9 @@ macro_rules! kernel_stream {
             fn peer_addr(&self) -> io::Result<SocketAddr> {
                 $peer(self)
             }
+            $(fn source(&self) -> Source {
+                $source(self)
+            })?
             fn has_hung_up(&self) -> bool {
                 let closed = PollFlags::from_bits_retain(libc::POLLRDHUP);
                 poll(&mut [PollFd::new(self.as_fd(), closed)], PollTimeout::ZERO) == Ok(1)
@@ -213,7 +236,7 @@ macro_rules! kernel_stream {
 }
 
 kernel_stream!(TcpStream, TcpStream::local_addr, TcpStream::peer_addr);
-kernel_stream!(UnixStream, |_: &UnixStream| Ok(no_address()), |_: &UnixStream| Ok(no_address()));
+kernel_stream!(UnixStream, |_: &UnixStream| Ok(no_address()), |_: &UnixStream| Ok(no_address()), peer_process);
 
 impl Listener for TcpListener {
     fn accept(&mut self) -> io::Result<Box<dyn Stream>> {

@@ -9,7 +9,7 @@ use std::task::Poll;
 use addax_hugepages::BufSlice;
 use futures::task::AtomicWaker;
 
-use super::net::{Piece, Stream};
+use super::net::{Piece, Source, Stream};
 use super::{Core, OnReady, WatchId};
 
 #[derive(Default)]
@@ -83,6 +83,16 @@ impl Socket {
     /// Begins to watch on this core.
     pub fn new(core: &Core, stream: Box<dyn Stream>) -> Self {
         Self { watched: Watched::new(core, stream.raw()), stream: stream.into() }
+    }
+
+    /// The core that watches the socket.
+    pub fn core(&self) -> &Core {
+        &self.watched.core
+    }
+
+    /// The origin of an accepted connection.
+    pub fn source(&self) -> Source {
+        self.stream.borrow().source()
     }
 
     /// Ends the watch.

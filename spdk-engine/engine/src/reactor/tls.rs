@@ -14,6 +14,7 @@ use std::os::fd::RawFd;
 use addax_hugepages::Memory;
 use engine_tls::{Certificates, Handshake, Key, Pipes, RECORD_BYTES, Session, Step};
 
+use super::fair::{self, Class};
 use super::net::{Piece, Stream};
 use super::socket::Socket;
 use super::worker::HANDSHAKES;
@@ -27,7 +28,8 @@ const BATCH_BYTES: usize = 8 * RECORD_BYTES;
 /// Those of the socket and of the handshake.
 pub async fn connect(socket: Socket, key: Key) -> io::Result<Box<dyn Stream>> {
     socket.connected().await?;
-    shake(socket, compute(move || Handshake::client(key)).await?, None, |_| None).await
+    let compute = async |_, step: Computation| HANDSHAKES.run(step).await;
+    shake(socket, Box::new(move || Handshake::client(key)), None, |_| None, compute).await
 }
 
 /// Shakes hands as a server, of whose client the `first` bytes have been received. `keys` says which keys the client may mean by its
@@ -41,15 +43,27 @@ pub async fn accept(
     certificates: Option<Certificates>,
     keys: impl FnMut(&[Vec<u8>]) -> Option<Vec<Key>>,
 ) -> io::Result<Box<dyn Stream>> {
-    shake(socket, compute(move || Handshake::server(&first)).await?, certificates, keys).await
+    let (core, class) = (socket.core().clone(), Class { source: socket.source(), cost: 1, is_known: false });
+    let compute = async |is_continuation, step: Computation| fair::run(&core, class, is_continuation, step).await;
+    let stream = shake(socket, Box::new(move || Handshake::server(&first)), certificates, keys, compute).await?;
+    fair::succeeded(&core, class);
+    Ok(stream)
 }
 
+type Computation = Box<dyn FnOnce() -> Step + Send>;
+
+/// `compute` runs a step on a worker thread, and is told whether the step follows the client's first message.
 async fn shake(
     socket: Socket,
-    mut step: Step,
+    first: Computation,
     mut certificates: Option<Certificates>,
     mut keys: impl FnMut(&[Vec<u8>]) -> Option<Vec<Key>>,
+    compute: impl AsyncFn(bool, Computation) -> Option<Step>,
 ) -> io::Result<Box<dyn Stream>> {
+    let compute = async |is_continuation, step: Computation| {
+        compute(is_continuation, step).await.ok_or_else(|| io::Error::other("too many concurrent handshakes"))
+    };
+    let (mut step, mut has_hello) = (compute(false, first).await?, false);
     let send =
         async |pipes: &mut Pipes| socket.send(pipes.output(), None).await.map(|()| pipes.sent(pipes.output().len()));
     let session = loop {
@@ -58,10 +72,13 @@ async fn shake(
                 send(handshake.pipes()).await?;
                 let count = socket.receive_some(handshake.pipes().room()?).await?;
                 handshake.pipes().received(count);
-                compute(move || handshake.advance()).await?
+                compute(has_hello, Box::new(move || handshake.advance())).await?
             }
             Step::Asks(question) => match (keys(question.identities()), certificates.take()) {
-                (Some(keys), certificates) => compute(move || question.answer(keys, certificates.as_ref())).await?,
+                (Some(keys), certificates) => {
+                    has_hello = true;
+                    compute(true, Box::new(move || question.answer(keys, certificates.as_ref()))).await?
+                }
                 (None, _) => question.deny(),
             },
             Step::Done(mut session) => break send(session.pipes()).await.map(|()| session)?,
@@ -73,10 +90,6 @@ async fn shake(
         };
     };
     Ok(Box::new(Secured { inner: socket.into_stream(), session, record: vec![0; RECORD_BYTES], owes: false }))
-}
-
-async fn compute(step: impl FnOnce() -> Step + Send + 'static) -> io::Result<Step> {
-    HANDSHAKES.run(step).await.ok_or_else(|| io::Error::other("too many handshakes at once"))
 }
 
 struct Secured {

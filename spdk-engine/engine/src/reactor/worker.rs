@@ -3,36 +3,41 @@
 
 use std::sync::OnceLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::time::{Duration, Instant};
 
 use futures::channel::oneshot;
 
 /// Jobs that may wait for one worker.
 pub const JOBS_MAX: usize = 1024;
-/// A job that was held up by a busy machine has not had the processor for all its time.
-const REST_MAX: Duration = Duration::from_secs(2);
+/// The nice value of a low-priority worker: about a tenth of a CPU that a reactor also uses.
+const LOW_PRIORITY: libc::c_int = 10;
 
-/// For key exchanges.
-pub static KEYS: Worker = Worker { name: "keys", rest: 0, jobs: OnceLock::new() };
-/// For key exchanges that are likely to be in vain: they get a twentieth of a processor.
-pub static DOUBTFUL_KEYS: Worker = Worker { name: "doubtful-keys", rest: 19, jobs: OnceLock::new() };
-/// For steps of TLS handshakes, which are not to wait behind the far longer key exchanges.
-pub static HANDSHAKES: Worker = Worker { name: "handshakes", rest: 0, jobs: OnceLock::new() };
+/// For key exchanges of the initiator and of authenticated hosts.
+pub static KEYS: Worker = Worker::new("keys", 0);
+/// For steps of the initiator's TLS handshakes, which are not to wait behind the far longer key exchanges.
+pub static HANDSHAKES: Worker = Worker::new("handshakes", 0);
+/// For handshakes of unauthenticated peers, in the order that [`super::fair`] chooses.
+pub(super) static PENDING: Worker = Worker::new("pending", 0);
+/// The same for peers whose recent handshakes have not succeeded.
+pub(super) static SUSPECT: Worker = Worker::new("suspect", LOW_PRIORITY);
 /// For small files that have to be durable.
-pub static FILES: Worker = Worker { name: "files", rest: 0, jobs: OnceLock::new() };
+pub static FILES: Worker = Worker::new("files", 0);
 
-type Job = Box<dyn FnOnce() + Send>;
+pub(super) type Job = Box<dyn FnOnce() + Send>;
 
 /// One thread.
 #[derive(Debug)]
 pub struct Worker {
     name: &'static str,
-    /// After a job it rests so many times as long as that took, at most [`REST_MAX`].
-    rest: u32,
+    /// Added to the nice value of the thread.
+    nice: libc::c_int,
     jobs: OnceLock<SyncSender<Job>>,
 }
 
 impl Worker {
+    const fn new(name: &'static str, nice: libc::c_int) -> Self {
+        Self { name, nice, jobs: OnceLock::new() }
+    }
+
     /// What `job` gives; `None` when it was refused.
     pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (answer, answered) = oneshot::channel();
@@ -48,13 +53,14 @@ impl Worker {
     fn start(&self) -> SyncSender<Job> {
         let (jobs, waiting) = sync_channel::<Job>(JOBS_MAX);
         let thread = std::thread::Builder::new().name(self.name.to_owned());
-        let rest = self.rest;
-        let work = move |job: Job| {
-            let began = Instant::now();
-            job();
-            std::thread::sleep((began.elapsed() * rest).min(REST_MAX));
+        let nice = self.nice;
+        let work = move || {
+            // SAFETY: the call takes no pointer. On Linux it affects the calling thread only; if it fails, the priority is unchanged.
+            #[allow(unsafe_code)]
+            let _ = unsafe { libc::nice(nice) };
+            waiting.into_iter().for_each(|job| job());
         };
-        if let Err(error) = thread.spawn(move || waiting.into_iter().for_each(work)) {
+        if let Err(error) = thread.spawn(work) {
             tracing::error!(worker = self.name, %error, "cannot start a thread; its jobs are refused");
         }
         jobs

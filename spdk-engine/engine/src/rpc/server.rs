@@ -6,7 +6,8 @@
 //!
 //! *Invariants.* A request is at most [`REQUEST_BYTES_MAX`] long and nested at most [`DEPTH_MAX`] deep; at most
 //! [`CONNECTIONS_MAX`] connections are open and [`IN_FLIGHT_MAX`] requests run per connection: beyond that the socket
-//! is not read. Answers have the members `jsonrpc`, `id`, then `result` or `error`, and end in a newline.
+//! is not read. A connection counts from its first complete request; until then it is in a pool of [`PENDING_MAX`] with a
+//! deadline ([`crate::listener`]). Answers have the members `jsonrpc`, `id`, then `result` or `error`, and end in a newline.
 //!
 //! *When things fail.* Malformed JSON is answered with a parse error, then the connection is closed. A client that
 //! closed its writing side still gets its answers. Source: SPDK v26.09, as its socket behaves.
@@ -16,7 +17,6 @@ use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
-use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -25,6 +25,8 @@ use serde_json::{Value, json};
 
 use super::{Methods, RpcError, RpcResult};
 use crate::app::App;
+use crate::listener::{HANDSHAKE_NS, Pool, Ticket, accept_failed, bind_private};
+use crate::nvmf::log_limit::LogLimit;
 use crate::reactor::net::{Listener, Piece, Stream};
 use crate::reactor::{Core, OnReady, WatchId};
 
@@ -32,8 +34,14 @@ use crate::reactor::{Core, OnReady, WatchId};
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// Deepest nesting of a request.
 pub const DEPTH_MAX: usize = 64;
-/// Connections at the same time.
+/// Connections that have sent a request.
 pub const CONNECTIONS_MAX: usize = 64;
+/// Connections that have not sent a complete request yet.
+pub const PENDING_MAX: usize = 256;
+/// Connections accepted before other work of the core runs.
+const ACCEPTS_MAX: usize = 16;
+/// Name of this listener in the log.
+const KIND: &str = "JSON-RPC";
 /// Requests of one connection that may run at the same time.
 pub const IN_FLIGHT_MAX: usize = 64;
 /// Answers that may wait for a slow reader, in bytes, before its connection is closed.
@@ -57,6 +65,9 @@ struct Inner {
     app: App,
     methods: Rc<Methods>,
     listener: RefCell<Box<dyn Listener>>,
+    /// A timer continues accepting.
+    is_paused: Cell<bool>,
+    pending: Rc<Pool>,
     open: Rc<Cell<usize>>,
 }
 
@@ -72,12 +83,17 @@ impl Server {
             Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is no socket")),
             Err(_) => {}
         }
-        let listener = UnixListener::bind(path)?;
-        listener.set_nonblocking(true)?;
-        let listener: Box<dyn Listener> = Box::new(listener);
+        let listener: Box<dyn Listener> = Box::new(bind_private(path)?);
         let fd = listener.raw();
         let core = app.core().clone();
-        let inner = Rc::new(Inner { app, methods, listener: RefCell::new(listener), open: Rc::default() });
+        let inner = Rc::new(Inner {
+            app,
+            methods,
+            listener: RefCell::new(listener),
+            is_paused: Cell::new(false),
+            pending: Pool::new(KIND, PENDING_MAX),
+            open: Rc::default(),
+        });
         let watch = core.watch(fd, Rc::clone(&inner) as Rc<dyn OnReady>);
         Ok(Self { inner, watch, path: path.to_owned(), _lock: lock })
     }
@@ -93,7 +109,14 @@ impl Drop for Server {
 fn lock_beside(path: &Path) -> io::Result<Flock<File>> {
     let mut name = path.as_os_str().to_owned();
     name.push(".lock");
-    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&name)?;
+    // The default path is in a directory in which every user can plant a symbolic link.
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .mode(0o600)
+        .custom_flags(libc::O_NOFOLLOW)
+        .open(&name)?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| {
         let text = format!("{} is in use by another process ({error})", path.display());
         io::Error::new(io::ErrorKind::AddrInUse, text)
@@ -102,21 +125,31 @@ fn lock_beside(path: &Path) -> io::Result<Flock<File>> {
 
 impl OnReady for Inner {
     fn readable(self: Rc<Self>, core: &Core) {
-        loop {
+        if self.is_paused.get() {
+            return;
+        }
+        let mut delay = 0;
+        for _ in 0..ACCEPTS_MAX {
             let accepted = self.listener.borrow_mut().accept();
             match accepted {
-                Ok(stream) if self.open.get() < CONNECTIONS_MAX => {
-                    self.open.set(self.open.get() + 1);
-                    Connection::start(core, &self, stream);
-                }
-                Ok(_) => tracing::warn!(limit = CONNECTIONS_MAX, "RPC connection refused: too many"),
+                Ok(stream) => Connection::start(core, &self, stream),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(error) => {
-                    tracing::error!(%error, "cannot accept an RPC connection");
-                    return;
+                    delay = accept_failed(core, KIND, &error);
+                    break;
                 }
             }
         }
+        self.is_paused.set(true);
+        let server = Rc::downgrade(&self);
+        let resume = move |core: &Core| {
+            if let Some(server) = server.upgrade() {
+                server.is_paused.set(false);
+                server.readable(core);
+            }
+        };
+        // A timer without a delay would run again in this poll iteration, before the new connections are read.
+        core.after(delay.max(1), Rc::new(resume));
     }
 
     fn writable(self: Rc<Self>, _core: &Core) {}
@@ -132,12 +165,14 @@ struct Connection {
     in_flight: Cell<usize>,
     /// The peer has ended its side, or sent something malformed: answer what runs, then close.
     finishing: Cell<bool>,
+    /// Held until the first complete request; from then on the connection is counted in `open`.
+    ticket: RefCell<Option<Ticket>>,
     open: Rc<Cell<usize>>,
 }
 
 impl Connection {
     fn start(core: &Core, server: &Inner, stream: Box<dyn Stream>) {
-        let fd = stream.raw();
+        let (fd, source) = (stream.raw(), stream.source());
         let connection = Rc::new(Self {
             app: server.app.clone(),
             methods: Rc::clone(&server.methods),
@@ -147,17 +182,40 @@ impl Connection {
             output: RefCell::default(),
             in_flight: Cell::new(0),
             finishing: Cell::new(false),
+            ticket: RefCell::default(),
             open: Rc::clone(&server.open),
         });
         let watch = core.watch(fd, Rc::clone(&connection) as Rc<dyn OnReady>);
         connection.watch.set(Some(watch));
+        let weak = Rc::downgrade(&connection);
+        let close = Rc::new(move |_: &Core| weak.upgrade().into_iter().for_each(|connection| connection.close()));
+        connection.ticket.replace(Some(server.pending.admit(core, source, Some(HANDSHAKE_NS), close)));
     }
 
     fn close(&self) {
         if let Some(watch) = self.watch.take() {
             self.app.core().unwatch(watch);
-            self.open.set(self.open.get() - 1);
+            if self.ticket.take().is_none() {
+                self.open.set(self.open.get() - 1);
+            }
         }
+    }
+
+    /// Counts the connection as open at its first request; false if there are too many.
+    fn establish(&self) -> bool {
+        if self.ticket.borrow().is_none() {
+            return true;
+        }
+        let (core, limit) = (self.app.core(), CONNECTIONS_MAX);
+        if self.open.get() >= limit {
+            if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
+                tracing::warn!(limit, left_out, "RPC connection closed: too many are open");
+            }
+            return false;
+        }
+        self.ticket.take();
+        self.open.set(self.open.get() + 1);
+        true
     }
 
     fn fill(&self) -> bool {
@@ -181,6 +239,7 @@ impl Connection {
         while self.in_flight.get() < IN_FLIGHT_MAX {
             let taken = next_value(&self.input.borrow());
             match taken {
+                Ok(Some(_)) if !self.establish() => return self.close(),
                 Ok(Some((value, used))) => {
                     self.input.borrow_mut().drain(..used);
                     self.dispatch(value);

@@ -4,7 +4,8 @@
 //! *Flow.* A controller listens → `session` follows the peer's `message`s on the control core → each `ring` runs on the core of the disk's
 //! port, reads requests by `blk`, and notes them in `inflight` for the next process.
 //!
-//! *Invariants.* A controller serves one peer at a time; the next waits. It outlives its device ([`crate::frontend`]). The guest is not
+//! *Invariants.* A controller serves one peer at a time; the next waits. A connection becomes that peer by its first complete
+//! message, so idle connections block no other. A controller outlives its device ([`crate::frontend`]). The guest is not
 //! trusted. Whoever reaches the socket is: it may use the disk, and could end the engine by cutting memory short that it has shared.
 
 mod blk;
@@ -19,20 +20,23 @@ mod tests;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::os::fd::AsRawFd;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
 
 use futures::future::{Either, select};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::app::App;
 use crate::frontend::{self, Tether, refusal};
-use crate::nbd::listen_at_path;
+use crate::listener::{self, Pool, listen_at_path};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
+use crate::reactor::net::Stream;
 use crate::reactor::socket::Watched;
 use crate::reactor::wait::Waiters;
 use crate::rpc::params::decode;
@@ -41,7 +45,11 @@ use blk::SERIAL_BYTES;
 use session::Session;
 
 const TRANSPORT: &str = "vhost_user_blk";
-/// The rest after each connection.
+/// Name of these listeners in the log.
+const KIND: &str = "vhost-user";
+/// Connections of all controllers that have not sent a complete message yet.
+const PENDING_MAX: usize = 256;
+/// The pause after each session.
 const REST_NS: Nanos = 10 * NANOS_PER_MS;
 
 /// Where the sockets of controllers are whose names are no absolute paths; the working directory unless it is set.
@@ -50,6 +58,8 @@ pub struct SocketFolder(pub RefCell<PathBuf>);
 
 #[derive(Default)]
 struct Controllers(RefCell<BTreeMap<String, Rc<Controller>>>);
+
+struct Pending(Rc<Pool>);
 
 struct Controller {
     config: Create,
@@ -174,7 +184,7 @@ async fn create(app: &App, config: Create) -> Result<Rc<Controller>, RpcError> {
     let tether = Tether::new(app, "vhost", &config.dev_name, config.readonly, &cores).await?;
     let socket = app.module(SocketFolder::default).0.borrow().join(ctrlr);
     let listen = || {
-        listen_at_path(&socket.to_string_lossy()).map_err(|error| {
+        listen_at_path(&socket).map_err(|error| {
             refusal(error.raw_os_error().unwrap_or(libc::EINVAL), format!("socket {}: {error}", socket.display()))
         })
     };
@@ -193,22 +203,42 @@ async fn create(app: &App, config: Create) -> Result<Rc<Controller>, RpcError> {
     Ok(controller)
 }
 
+/// Accepts connections until one has sent a complete message, and closes the others.
+async fn next_peer(core: &Core, watched: &Watched, listener: &UnixListener) -> UnixStream {
+    let pending = core.local(|| Pending(Pool::new(KIND, PENDING_MAX)));
+    let mut handshakes = FuturesUnordered::new();
+    let mut accepted =
+        pin!(futures::stream::repeat(()).then(|()| listener::accept(core, KIND, watched, || listener.accept())));
+    loop {
+        futures::select_biased! {
+            peer = handshakes.select_next_some() => if let Some(Ok(peer)) = peer {
+                return peer;
+            },
+            next = accepted.next().fuse() => if let Some((socket, _)) = next {
+                handshakes.push(pending.0.guard(core, socket.source(), session::first_message(core, socket)));
+            },
+        }
+    }
+}
+
 impl Controller {
     async fn listen(self: Rc<Self>, core: Core, listener: UnixListener) {
         let watched = Watched::new(&core, listener.as_raw_fd());
         let end = || self.changed.until(|| self.is_ending.get());
         let text = self.config.serial.clone().unwrap_or_else(|| self.tether.shape.uuid.simple().to_string());
         let serial = std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0));
-        while let Either::Right((accepted, _)) = select(pin!(end()), pin!(watched.read(|| listener.accept()))).await {
-            let served = async {
-                let session = Rc::new(Session::new(core.clone(), Rc::clone(&self.tether), serial));
-                self.session.replace(Some(Rc::clone(&session)));
-                session.serve(accepted?.0, end()).await
+        loop {
+            let peer = match select(pin!(end()), pin!(next_peer(&core, &watched, &listener))).await {
+                Either::Left(_) => break,
+                Either::Right((peer, _)) => peer,
             };
-            if let Err(error) = served.await {
+            let session = Rc::new(Session::new(core.clone(), Rc::clone(&self.tether), serial));
+            self.session.replace(Some(Rc::clone(&session)));
+            if let Err(error) = session.serve(peer, end()).await {
                 tracing::warn!(ctrlr = self.config.ctrlr, %error, "a vhost-user connection has failed");
             }
             self.session.take();
+            drop(session);
             core.sleep(REST_NS).await;
         }
         let _ = std::fs::remove_file(&self.socket);

@@ -18,13 +18,13 @@ use std::sync::Arc;
 use futures::future::{Either, select};
 use virtio_queue::{Queue, QueueT};
 use vm_memory::{GuestAddress, GuestMemoryMmap};
-use zerocopy::IntoBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::blk::{self, QUEUE_SIZE_MAX, QUEUES_MAX, SERIAL_BYTES};
 use super::inflight::{self, Inflight};
 use super::message::{
-    Addresses, CONFIG_CHANGED, HAS_PROTOCOL_FEATURES, Header, Message, PROTOCOL_FEATURES, REGIONS_MAX, Region,
-    RingChange,
+    Addresses, BODY_BYTES_MAX, CONFIG_CHANGED, HAS_PROTOCOL_FEATURES, Header, Message, PROTOCOL_FEATURES, REGIONS_MAX,
+    Region, RingChange,
 };
 use super::ring::{self, Setup};
 use super::sys;
@@ -262,6 +262,22 @@ impl Session {
         self.announce_size();
         Ok(())
     }
+}
+
+/// Returns the socket once a complete or malformed message can be read from it. The message stays unread, so that a pending connection
+/// cannot pass descriptors to this process.
+pub async fn first_message(core: &Core, socket: UnixStream) -> io::Result<UnixStream> {
+    let mut bytes = [0; size_of::<Header>() + BODY_BYTES_MAX];
+    let peek = || {
+        let count = sys::peek(&socket, &mut bytes)?;
+        match Header::read_from_prefix(&bytes[..count]) {
+            Ok((header, body)) if header.body_bytes().unwrap_or(0) <= body.len() => Ok(()),
+            _ if count == 0 => Err(ErrorKind::UnexpectedEof.into()),
+            _ => Err(ErrorKind::WouldBlock.into()),
+        }
+    };
+    Watched::new(core, socket.as_raw_fd()).read(peek).await?;
+    Ok(socket)
 }
 
 fn memory(regions: Vec<vm_memory::GuestRegionMmap>) -> io::Result<GuestMemoryMmap> {

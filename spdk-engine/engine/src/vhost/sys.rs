@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream;
 use addax_hugepages::BufSlice;
 use nix::fcntl::{FcntlArg, OFlag, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recv, recvmsg, sendmsg};
 use vm_memory::{FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap, VolatileSlice};
 
 /// What Linux lets one message carry. With room for less, those that fit would be installed and not be told.
@@ -27,6 +27,11 @@ pub fn receive(socket: &UnixStream, into: &mut [u8], files: &mut Vec<File>) -> i
         }
     }
     Ok(message.bytes)
+}
+
+/// Copies waiting bytes without blocking and without consuming them or their descriptors.
+pub fn peek(socket: &UnixStream, into: &mut [u8]) -> io::Result<usize> {
+    Ok(recv(socket.as_raw_fd(), into, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_PEEK)?)
 }
 
 /// Sends a message whole and at once, or fails: a peer that does not read is not waited for.

@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nvme_wire::reservation::ReservationType;
@@ -51,7 +52,9 @@ pub fn store(path: &Path, device: Uuid, state: &Reservations) -> io::Result<()> 
         registrants: state.registrants.clone(),
     };
     let beside = path.with_added_extension("new");
-    let mut file = File::create(&beside)?;
+    // A file that an interrupted attempt has left would keep its mode and owner. If it cannot be removed, the open fails.
+    let _ = fs::remove_file(&beside);
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&beside)?;
     file.write_all(&serde_json::to_vec(&stored)?)?;
     file.sync_all()?;
     fs::rename(beside, path)?;

@@ -106,6 +106,7 @@ pub fn register(methods: &mut Methods) {
         let names = (dhchap_key.as_deref(), dhchap_ctrlr_key.as_deref());
         let terms = dhchap_terms(&app, (&host, &nqn), names, target.dhchap.borrow().clone())?;
         keys.set(KeyNames { dhchap_key, dhchap_ctrlr_key }, terms);
+        target.discovery_changed(|concerned| concerned == host);
         Ok(json!(true))
     });
     methods.add("nvmf_subsystem_remove_host", When::Runtime, |app, params| async move {

@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nvme_wire::admin::{AdminCommand, Identify};
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand, PropertySize};
 use nvme_wire::identify::IDENTIFY_SIZE;
@@ -21,6 +23,8 @@ pub struct Queue {
     next_cid: u16,
     writes: HashMap<u16, Vec<u8>>,
     reads: HashMap<u16, Vec<u8>>,
+    /// Replaces the host ID that is derived from the host NQN.
+    pub hostid: Option<[u8; 16]>,
 }
 
 impl Queue {
@@ -31,8 +35,15 @@ impl Queue {
         stream.set_nodelay(true).unwrap();
         let request = IcReq { pfv: 0, hpda: 0, header_digest: digests, data_digest: digests, maxr2t: 0 };
         let link = Link::new(Role::Host);
-        let mut queue =
-            Self { stream, link, inbox: Vec::new(), next_cid: 0, writes: HashMap::new(), reads: HashMap::new() };
+        let mut queue = Self {
+            stream,
+            link,
+            inbox: Vec::new(),
+            next_cid: 0,
+            writes: HashMap::new(),
+            reads: HashMap::new(),
+            hostid: None,
+        };
         let bytes = queue.link.encode(&Pdu::IcReq(request), 0);
         queue.stream.write_all(&bytes).unwrap();
         let Pdu::IcResp(response) = queue.pdu().unwrap().0 else { panic!("no ICResp") };
@@ -59,6 +70,11 @@ impl Queue {
                 Err(error) => panic!("{error}"),
             }
         }
+    }
+
+    /// Whether the target has sent something that is unread, or has closed.
+    pub fn has_input(&self) -> bool {
+        poll(&mut [PollFd::new(self.stream.as_fd(), PollFlags::POLLIN)], PollTimeout::ZERO) == Ok(1)
     }
 
     fn send_pdu(&mut self, pdu: &Pdu, data: &[u8]) {
@@ -127,12 +143,9 @@ impl Queue {
 
     pub fn connect_as(&mut self, host: &str, nqn: &str, qid: u16, cntlid: u16, kato_ms: u32) -> Cqe {
         let command = Connect { recfmt: 0, qid, sqsize: 31, cattr: 0, kato_ms };
+        let derived = uuid::Uuid::new_v5(&uuid::Uuid::nil(), host.as_bytes()).into_bytes();
         let data = ConnectData {
-            hostid: if host == HOST {
-                [7; 16]
-            } else {
-                uuid::Uuid::new_v5(&uuid::Uuid::nil(), host.as_bytes()).into_bytes()
-            },
+            hostid: self.hostid.unwrap_or(if host == HOST { [7; 16] } else { derived }),
             cntlid,
             subnqn: NulPadded::new(nqn).unwrap(),
             hostnqn: NulPadded::new(host).unwrap(),

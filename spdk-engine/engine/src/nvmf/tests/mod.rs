@@ -12,3 +12,4 @@ mod io;
 mod limits;
 mod reservations;
 mod strangers;
+mod unauthenticated;

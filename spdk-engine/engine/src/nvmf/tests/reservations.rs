@@ -103,6 +103,7 @@ fn what_persists_fences_after_a_restart_and_a_spoilt_file_is_refused() {
         assert_eq!(ask(&mut queues[0], REGISTER, persist, [0, 1]), Status::SUCCESS);
         assert_eq!(ask(&mut queues[0], ACQUIRE, EXCLUSIVE, [1, 0]), Status::SUCCESS);
     }
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&file.metadata().unwrap()) & 0o777, 0o600);
     let text = std::fs::read_to_string(&file).unwrap();
     for spoilt in [&text[..20], &text.replace("1234", "4321"), &text.replace("\"rtype\":2", "\"rtype\":9")] {
         std::fs::write(&file, spoilt).unwrap();

@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use nvme_wire::command::BlockRange;
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, ConnectResponse};
@@ -11,7 +10,7 @@ use serde_json::json;
 
 use super::engine::{Engine, HOST, PATIENCE, SUBSYSTEM};
 use super::host::{Controller, Queue};
-use crate::nvmf::target::{UNASSOCIATED_MAX, target};
+use crate::nvmf::target::target;
 
 #[test]
 fn data_that_is_announced_and_never_sent_holds_no_buffer() {
@@ -29,24 +28,6 @@ fn data_that_is_announced_and_never_sent_holds_no_buffer() {
     }
     assert_eq!(free(), before);
     assert!(matches!(announce(512), Pdu::C2hTermReq(_)), "one command too many");
-}
-
-#[test]
-fn half_open_connections_make_way_for_a_host() {
-    let engine = Engine::with_namespace();
-    let held = || engine.on_control(|app| target(app).stats().unassociated);
-    let open = |_| {
-        let mut stream = TcpStream::connect(engine.addr).unwrap();
-        let _ = stream.write_all(&[0]);
-        assert!(held() <= UNASSOCIATED_MAX);
-        stream
-    };
-    let mut idle: Vec<TcpStream> = (0..UNASSOCIATED_MAX + 50).map(open).collect();
-    std::thread::sleep(Duration::from_millis(1100));
-    let controller = Controller::connect(engine.addr);
-    assert_eq!(controller.io_queue(1).io(IoCommand::Flush, 0, &[]).0.status(), Status::SUCCESS);
-    idle[0].set_read_timeout(Some(PATIENCE)).unwrap();
-    assert_eq!(idle[0].read(&mut [0]).unwrap(), 0);
 }
 
 #[test]
@@ -86,19 +67,8 @@ fn a_queue_without_a_proof_executes_nothing_even_beside_one_that_was_let_in() {
     let read = IoCommand::Read(BlockRange::new(0, 1));
     let (cqe, data) = controller.io_queue(2).io(read, 512, &[]);
     assert_eq!((cqe.status(), data), (Status::AUTHENTICATION_REQUIRED, Vec::new()));
-    let mut admins: Vec<Queue> = (0..17).map(|_| Queue::open(engine.addr, false)).collect();
-    for admin in &mut admins[1..] {
-        assert!(
-            ConnectResponse::from_dw0(admin.connect_as(HOST, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).dw0.get()).auth_required
-        );
-        assert_eq!(admin.identify(1, 0).0.status(), Status::AUTHENTICATION_REQUIRED);
-    }
-    std::thread::sleep(Duration::from_millis(1100));
-    assert_eq!(admins[0].connect_as(HOST, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).status(), Status::SUCCESS);
-    assert_eq!(
-        engine.ok("nvmf_subsystem_get_controllers", json!({ "nqn": SUBSYSTEM })).as_array().unwrap().len(),
-        1 + 16
-    );
-    admins[1].wait_closed();
+    let mut admin = Queue::open(engine.addr, false);
+    assert!(ConnectResponse::from_dw0(admin.connect_as(HOST, SUBSYSTEM, 0, CNTLID_DYNAMIC, 0).dw0.get()).auth_required);
+    assert_eq!(admin.identify(1, 0).0.status(), Status::AUTHENTICATION_REQUIRED);
     assert_eq!(before.io(read, 512, &[]).0.status(), Status::SUCCESS);
 }
