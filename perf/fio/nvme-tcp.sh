@@ -27,8 +27,20 @@ find_device() {
 }
 
 ! find_device 2>/dev/null || fail "$NQN is connected already, as $device, and may be in use"
+set -- -t tcp -a "$ADDRESS" -s "$PORT" -n "$NQN" --nr-io-queues "${QUEUES:-4}"
+[ -z "${HOST_NQN:-}" ] || set -- "$@" -q "$HOST_NQN"
+if [ -n "${DHCHAP_SECRET_FILE:-}" ]; then
+	key=$(cat "$DHCHAP_SECRET_FILE") || fail "cannot read DHCHAP_SECRET_FILE"
+	set -- "$@" --dhchap-secret "$key"
+fi
+if [ -n "${DHCHAP_CTRL_SECRET_FILE:-}" ]; then
+	key=$(cat "$DHCHAP_CTRL_SECRET_FILE") || fail "cannot read DHCHAP_CTRL_SECRET_FILE"
+	set -- "$@" --dhchap-ctrl-secret "$key"
+fi
 # shellcheck disable=SC2086  # a list of words
-nvme connect -t tcp -a "$ADDRESS" -s "$PORT" -n "$NQN" --nr-io-queues "${QUEUES:-4}" ${CONNECT:-} >&2
+nvme connect "$@" ${CONNECT:-} >&2 || fail "cannot connect to $NQN; a host that has keys needs DHCHAP_SECRET_FILE"
 at_end "nvme disconnect -n '$NQN' >&2"
+# Linux shows the keys of a controller to all users.
+[ -z "${DHCHAP_SECRET_FILE:-}" ] || chmod go= /sys/class/nvme/*/dhchap_*secret
 await find_device
 measure "filename=$device"

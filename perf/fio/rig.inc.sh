@@ -1,6 +1,8 @@
 # What the rigs share; see README.md. Read by them, not a rig of its own. Needs only a POSIX shell, socat and fio.
 # shellcheck shell=sh
 set -eu
+# The rigs run scripts from the results directory as root.
+umask go-w
 here=$(cd "$(dirname "$0")" && pwd)
 jobs=${*:-latency iops bandwidth mixed}
 out=${OUT:-$PWD/fio-$(basename "$0" .sh)-$(date +%Y%m%d-%H%M%S)}

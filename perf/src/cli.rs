@@ -6,12 +6,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use addax_engine::keyring::HostKeys;
 use addax_engine::nvme::host::ControllerParams;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use uuid::Uuid;
 
 use crate::access::Pattern;
 use crate::bench::{BenchArgs, CompareArgs};
+use crate::keys::KeyArgs;
 use crate::load::Limit;
 use crate::session::SessionParams;
 use crate::units::{parse_size, parse_target, parse_time};
@@ -19,8 +21,10 @@ use addax_engine::cpus::{Cpus, parse_cpus};
 
 const EXAMPLES: &str = "\
 Examples:
-  Random 4 KiB reads for ten seconds:
+  Random 4 KiB reads for ten seconds, with the keys that `addax volume attach` saved on this machine:
     addax-perf run --target 127.0.0.1:4420 --nqn nqn.2026-11.io.addax:volume:data --host-nqn nqn.2026-11.io.example:me
+  With keys that `addax host-secret export` wrote:
+    addax-perf run --target 10.0.0.1 --nqn NQN --host-nqn HOST --dhchap-secret-file db1.dhchapKey --dhchap-ctrl-secret-file db1.dhchapCtrlrKey
   Mixed load on two cores, as JSON:
     addax-perf run --target 10.0.0.1 --nqn NQN --rw randrw --mix 70 --bs 16k --qd 64 --cores 0x3 --time 1m -o json
   Write 256 MiB under verification, then read everything back:
@@ -87,6 +91,8 @@ pub struct TargetArgs {
     /// Identifier of this host; made from its name unless given.
     #[arg(long, value_name = "UUID")]
     pub host_id: Option<Uuid>,
+    #[command(flatten)]
+    pub keys: KeyArgs,
     /// Namespace.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=0xFFFF_FFFE))]
     pub nsid: u32,
@@ -237,10 +243,10 @@ fn nanos(time: Duration) -> u64 {
 impl TargetArgs {
     /// The parameters of one core's session.
     #[must_use]
-    pub fn session(&self) -> SessionParams {
+    pub fn session(&self, keys: &HostKeys) -> SessionParams {
         let hostid = self.host_id.unwrap_or_else(|| Uuid::new_v5(&Uuid::NAMESPACE_OID, self.host_nqn.as_bytes()));
         let controller = ControllerParams {
-            keys: Default::default(),
+            keys: keys.clone(),
             address: self.target,
             from: None,
             subnqn: self.nqn.clone(),

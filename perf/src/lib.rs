@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`cli`], [`units`] | command line; sizes, times, processors |
 //! | [`access`] | which block comes next: sequential, random, mixed |
+//! | [`keys`] | key files for authentication and TLS |
 //! | [`session`] | one host association: connect, reconnect, retry what was in flight |
 //! | [`worker`] | keeps a queue depth of I/O running on one core; latencies, pauses |
 //! | [`load`] | the workload that only measures |
@@ -20,6 +21,7 @@
 pub mod access;
 pub mod bench;
 pub mod cli;
+pub mod keys;
 pub mod load;
 pub mod pace;
 pub mod plane;

@@ -6,6 +6,7 @@ use addax_perf::bench;
 use addax_perf::cli::{Cli, CommandLine, Output};
 use addax_perf::run::{self, Failure};
 use clap::Parser;
+use nix::sys::stat::{Mode, umask};
 use serde::Serialize;
 use tracing_subscriber::EnvFilter;
 
@@ -14,6 +15,9 @@ const USAGE: u8 = 2;
 const IO: u8 = 3;
 
 fn main() -> ExitCode {
+    // Other users must not be able to change write logs and reports. A stricter umask is kept.
+    let no_write = Mode::S_IWGRP | Mode::S_IWOTH;
+    umask(umask(no_write) | no_write);
     let filter = EnvFilter::try_from_env("ADDAX_LOG").unwrap_or_else(|_| EnvFilter::new("error"));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     let outcome = match Cli::parse().command {

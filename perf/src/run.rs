@@ -12,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use addax_engine::app::{App, Options};
+use addax_engine::keyring::HostKeys;
 use addax_engine::nvme::host::NamespaceInfo;
 use addax_engine::reactor::CoreId;
 use addax_engine::reactor::net::KernelNet;
@@ -81,6 +82,7 @@ where
     T: 'static,
     F: Future<Output = Result<T, Failure>> + 'static,
 {
+    let keys = target.keys.load(&target.host_nqn, &target.nqn).map_err(Failure::Usage)?;
     let stops = Stops::default();
     end_on_signals(&stops)?;
     // I/O buffers are the workers' own; the reactors only need a pool to exist.
@@ -96,7 +98,7 @@ where
     let slot = Rc::clone(&outcome);
     let init = move |app: App| {
         let core = app.core().clone();
-        let work = job(Host { app, stops });
+        let work = job(Host { app, stops, keys });
         core.clone().spawn(async move {
             *slot.borrow_mut() = Some(work.await);
             core.stop();
@@ -119,13 +121,15 @@ struct Worked<W> {
 struct Host {
     app: App,
     stops: Stops,
+    keys: HostKeys,
 }
 
 impl Host {
     async fn probe(&self, target: &TargetArgs) -> Result<NamespaceInfo, Failure> {
-        let params = target.session();
+        let params = target.session(&self.keys);
         session::probe(self.app.core(), &KernelNet, &params).await.map_err(|e| {
-            Failure::Io(format!("connect to {} at {} as {}: {e}", target.nqn, target.target, target.host_nqn))
+            let advice = target.keys.advice(&target.host_nqn, &target.nqn, &e);
+            Failure::Io(format!("connect to {} at {} as {}: {e}{advice}", target.nqn, target.target, target.host_nqn))
         })
     }
 
@@ -148,7 +152,7 @@ impl Host {
         let pace = Pace::new(load.rate, workloads.len());
         for (index, (workload, live)) in workloads.into_iter().zip(lives).enumerate() {
             let params = WorkerParams {
-                session: target.session(),
+                session: target.session(&self.keys),
                 depth: target.depth(),
                 io_bytes: load.bs as usize,
                 max_errors: load.max_errors,

@@ -4,7 +4,8 @@
 //! and go thousands of times, and time a single I/O without sleeping in between.
 //!
 //! *Invariants.* One command at a time per call of [`Queue::run`]; [`Queue::send`] alone may have more in flight. No
-//! digests. Every wait has a deadline.
+//! digests and no authentication: it connects only to data planes that a benchmark or a test has configured.
+//! Every wait has a deadline.
 //!
 //! *When things fail.* After any error the queue is of no use any more; dropping closes its socket.
 

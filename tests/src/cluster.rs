@@ -103,7 +103,11 @@ impl LocalCluster {
         Ok((cluster, steps))
     }
 
-    fn plan(nodes: u32, more: &[&str]) -> Result<Self> {
+    /// Plans a cluster that [`Self::up_again`] or the test starts.
+    ///
+    /// # Errors
+    /// When its lock or its directory cannot be created.
+    pub fn plan(nodes: u32, more: &[&str]) -> Result<Self> {
         let turn = turn()?;
         // Below the range from which the kernel takes ports of its own, and another one for every test program.
         let port = 12_000 + u16::try_from(std::process::id() % 10_000)?;
@@ -242,7 +246,7 @@ impl LocalCluster {
         self.cli(&["volume", "create", volume, "--size", &format!("{mib}MiB")]).map(drop)
     }
 
-    /// Attaches a volume for [`HOST`]; where it is served.
+    /// Attaches a volume for [`HOST`], with authentication, and returns where it is served.
     ///
     /// # Errors
     /// As [`Self::cli`].
@@ -258,6 +262,7 @@ impl LocalCluster {
             nqn: text("nqn")?.to_owned(),
             volume: volume.to_owned(),
             namespace: self.net.as_ref().map(|net| net.file(HOST_PLACE)),
+            cluster_dir: Some(self.dir()),
         })
     }
 

@@ -41,9 +41,10 @@ pub fn until_status(cluster: &LocalCluster, node: &str, disk: &str, holds: impl 
     }
 }
 
-/// Attaches a volume to `node-1` and connects to it.
+/// Attaches a volume to `node-1` and connects to it without authentication.
 pub fn connect(cluster: &LocalCluster, volume: &str) -> Namespace {
-    let attached = cluster.json(&["volume", "attach", volume, "--node", "node-1", "--host-nqn", HOST_NQN]).unwrap();
+    let attached =
+        cluster.json(&["volume", "attach", volume, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"]).unwrap();
     let port = attached[0]["trsvcid"].as_u64().unwrap();
     Namespace::connect(port.try_into().unwrap(), attached[0]["nqn"].as_str().unwrap(), 1).unwrap()
 }

@@ -96,7 +96,8 @@ pub fn measure_snapshots_alone(count: usize) -> Result<Vec<Figure>> {
 /// The pause of a snapshot, and what the longest latency of the same load is without one.
 fn measure_snapshots(cluster: &LocalCluster, target: &Target, count: usize) -> Result<Vec<Figure>> {
     let address = target.address.parse()?;
-    let load = ["--host-nqn", HOST, "--rw", "randwrite", "--bs", "4k", "--qd", "1", "--time", "5m"];
+    let dir = cluster.dir().display().to_string();
+    let load = ["--dir", &dir, "--host-nqn", HOST, "--rw", "randwrite", "--bs", "4k", "--qd", "1", "--time", "5m"];
     let longest = |happen: &mut dyn FnMut() -> Result<()>| {
         let mut load = Load::start(address, &target.nqn, &load)?;
         std::thread::sleep(AROUND);
@@ -135,7 +136,8 @@ fn replica_suffers(
     happen: impl Fn(&LocalCluster) -> Result<()>,
 ) -> Result<Vec<Duration>> {
     let address = target.address.parse()?;
-    let load = ["--host-nqn", HOST, "--rw", "randwrite", "--bs", "4k", "--qd", "1", "--time", "5m"];
+    let dir = cluster.dir().display().to_string();
+    let load = ["--dir", &dir, "--host-nqn", HOST, "--rw", "randwrite", "--bs", "4k", "--qd", "1", "--time", "5m"];
     (0..runs)
         .map(|_| {
             cluster.wait_healthy(&target.volume, COPIES)?;
@@ -160,7 +162,7 @@ fn replica_suffers(
 fn engine_dies(cluster: &LocalCluster, runs: usize) -> Result<Vec<Duration>> {
     let guest = Guest::boot(scenario::config()?)?;
     let host = guest.check("cat /etc/nvme/hostnqn", COMMAND_TIMEOUT)?;
-    let attach = ["volume", "attach", "pauses", "--node", ENGINE_NODE, "--host-nqn", host.trim()];
+    let attach = ["volume", "attach", "pauses", "--node", ENGINE_NODE, "--host-nqn", host.trim(), "--no-auth"];
     let endpoint = cluster.json(&attach)?[0].take();
     let port = endpoint["trsvcid"].as_u64().context("no trsvcid")?;
     let nqn = endpoint["nqn"].as_str().context("no nqn")?.to_owned();

@@ -24,6 +24,8 @@ pub struct Target {
     pub volume: String,
     /// Network namespace of the host.
     pub namespace: Option<PathBuf>,
+    /// Directory of the cluster, which holds the host's keys.
+    pub cluster_dir: Option<PathBuf>,
 }
 
 impl Target {
@@ -37,6 +39,7 @@ impl Target {
             .args(["--expect-volume", &self.volume, "--no-pin", "--quiet", "-o", "json", "--log"])
             .arg(log)
             .args(more)
+            .envs(self.cluster_dir.iter().map(|dir| ("ADDAX_DIR", dir)))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

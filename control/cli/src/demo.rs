@@ -7,14 +7,15 @@
 //! *When things fail.* Any mismatch, any I/O error and any wait that takes too long ends it with an error and a non-zero
 //! exit code; processes and files are removed all the same (`--keep` keeps the files).
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::collections::BTreeMap;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR};
 use addax_api::volume::Robustness;
-use addax_api::volume_attachment::TicketParameters;
 use addax_api::{Replica, Volume, VolumeSpec};
 use anyhow::{Context, Result, bail, ensure};
 use blobstore_format::image::{Image, Mode};
@@ -32,6 +33,8 @@ use crate::cluster::layout::{Cluster, DataPlaneChoice, Layout};
 use crate::cluster::process::Daemon;
 use crate::cluster::{self, UpOptions};
 use crate::output::bytes;
+use crate::verbs::connect::KeyStore;
+use crate::verbs::tickets::HostArgs;
 use crate::verbs::{api, api_error, volume, wait_until};
 
 const VOLUME: &str = "demo";
@@ -61,6 +64,9 @@ pub struct DemoArgs {
     keep: bool,
 }
 
+/// The files of the host's keys, by entry of its Secret.
+type KeyFiles = BTreeMap<&'static str, PathBuf>;
+
 /// What happened when, for the reader.
 struct Timeline {
     start: Instant,
@@ -74,7 +80,8 @@ impl Timeline {
 
 pub async fn run(args: DemoArgs) -> Result<()> {
     // The directory is new and has a random name, so everything in it belongs to this run.
-    let dir = tempfile::Builder::new().prefix("addax-demo-").tempdir().context("cannot create a directory")?.keep();
+    let dir = tempfile::Builder::new().prefix("addax-demo-").permissions(Permissions::from_mode(0o700)).tempdir();
+    let dir = dir.context("cannot create a directory")?.keep();
     let layout = Layout::new(Some(dir.clone()))?;
     let timeline = Timeline { start: Instant::now() };
     let mut ended = signal(SignalKind::terminate())?;
@@ -114,16 +121,20 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
     volume::wait_created(&client, VOLUME, PATIENCE).await?;
     timeline.tell(format!("volume {VOLUME:?} of {} is declared, with 3 replicas", bytes(args.size)));
     let node = cluster.nodes[0].name.clone();
-    let hosts = TicketParameters { allowed_hosts: vec![HOST.to_owned()], ..TicketParameters::default() };
-    let endpoint = volume::attach(&client, VOLUME, &node, &hosts, PATIENCE).await?;
+    let hosts = HostArgs { host_nqn: vec![HOST.to_owned()], ..HostArgs::default() };
+    volume::request_attachment(&client, VOLUME, &node, &hosts).await?;
+    let store = KeyStore::local(layout.dir());
+    let (endpoint, hosts) = volume::wait_attached(&client, VOLUME, &node, &store, PATIENCE).await?;
+    let keys = hosts.first().map(|host| &host.key_files).filter(|files| !files.is_empty());
+    let keys = keys.context("the host's keys were not saved")?;
     let target = format!("{}:{}", endpoint.traddr, endpoint.trsvcid);
-    timeline.tell(format!("attached to {node}, served at {target}"));
+    timeline.tell(format!("attached to {node}, served at {target} with DH-HMAC-CHAP authentication"));
     tell_consistency(&client, timeline).await?;
 
     let log = layout.dir().join("writes.log");
     let size = args.write.to_string();
     let write = ["--phase", "write", "--rw", "randrw", "--mix", "30", "--bs", "16k", "--size", &size];
-    let mut load = perf(&target, &endpoint.nqn, &log, &write)?;
+    let mut load = perf(&target, &endpoint.nqn, keys, &log, &write)?;
     under_load(&client, &cluster, layout, &mut load, timeline).await?;
     let report = finish(load, "writes under load").await?;
     tell_report(timeline, "written, with reads verified in between", &report);
@@ -131,14 +142,14 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
 
     wait_healthy(&client).await?;
     timeline.tell("rebuilt and healthy: all 3 replicas are in sync");
-    let again = perf(&target, &endpoint.nqn, &log, &CHECK)?;
+    let again = perf(&target, &endpoint.nqn, keys, &log, &CHECK)?;
     tell_report(timeline, "read back", &finish(again, "read-back").await?);
     volume::detach(&client, VOLUME, PATIENCE).await?;
     timeline.tell("detached: drained, flushed, recorded as clean");
 
     let copies = copies(&client, layout).await?;
     cluster::down(layout, false, true).await?;
-    check_replicas(layout, &copies, &log, timeline).await
+    check_replicas(layout, &copies, keys, &log, timeline).await
 }
 
 /// What the volume promises, where that is less than it could be.
@@ -225,9 +236,13 @@ fn sibling(name: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn perf(target: &str, nqn: &str, log: &Path, more: &[&str]) -> Result<Child> {
+fn perf(target: &str, nqn: &str, keys: &KeyFiles, log: &Path, more: &[&str]) -> Result<Child> {
     let child = Command::new(sibling("addax-perf")?)
         .args(["verify", "--target", target, "--nqn", nqn, "--host-nqn", HOST, "--expect-volume", VOLUME])
+        .arg("--dhchap-secret-file")
+        .arg(&keys[ENTRY_DHCHAP])
+        .arg("--dhchap-ctrl-secret-file")
+        .arg(&keys[ENTRY_DHCHAP_CTRLR])
         .arg("--log")
         .arg(log)
         .args(["--quiet", "-o", "json"])
@@ -273,7 +288,13 @@ async fn copies(client: &Client, layout: &Layout) -> Result<Vec<Copy>> {
 }
 
 /// Serves each replica by itself and verifies it, then compares all of them byte by byte.
-async fn check_replicas(layout: &Layout, copies: &[Copy], log: &Path, timeline: &Timeline) -> Result<()> {
+async fn check_replicas(
+    layout: &Layout,
+    copies: &[Copy],
+    keys: &KeyFiles,
+    log: &Path,
+    timeline: &Timeline,
+) -> Result<()> {
     let images = copies.iter().map(open_image).collect::<Result<Vec<_>>>()?;
     for (copy, image) in copies.iter().zip(&images).skip(1) {
         ensure!(equal(&copies[0].name, &images[0], &copy.name, image)?, "{} and {} differ", copies[0].name, copy.name);
@@ -285,7 +306,7 @@ async fn check_replicas(layout: &Layout, copies: &[Copy], log: &Path, timeline: 
     };
     let config = layout.dir().join("replicas.json");
     let stores: Vec<String> = images.iter().map(|image| image.names.name.clone()).collect();
-    std::fs::write(&config, serve_config(copies, &stores, port).to_string())?;
+    std::fs::write(&config, serve_config(copies, &stores, keys, port).to_string())?;
     let mut engine = Command::new(sibling("addax-engine")?)
         .arg("-r")
         .arg(layout.run().join("replicas.sock"))
@@ -295,12 +316,12 @@ async fn check_replicas(layout: &Layout, copies: &[Copy], log: &Path, timeline: 
         .kill_on_drop(true)
         .spawn()
         .context("start addax-engine")?;
-    let checked = check_each(copies, log, port, timeline).await;
+    let checked = check_each(copies, keys, log, port, timeline).await;
     let _ = engine.kill().await;
     checked
 }
 
-async fn check_each(copies: &[Copy], log: &Path, port: u16, timeline: &Timeline) -> Result<()> {
+async fn check_each(copies: &[Copy], keys: &KeyFiles, log: &Path, port: u16, timeline: &Timeline) -> Result<()> {
     let until = Instant::now() + Duration::from_secs(10);
     while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
         ensure!(Instant::now() < until, "the replicas are not served in time");
@@ -308,22 +329,27 @@ async fn check_each(copies: &[Copy], log: &Path, port: u16, timeline: &Timeline)
     }
     for Copy { name, .. } in copies {
         let nqn = addax_api::nqn::replica_nqn(name);
-        let report = finish(perf(&format!("127.0.0.1:{port}"), &nqn, log, &CHECK)?, name).await?;
+        let report = finish(perf(&format!("127.0.0.1:{port}"), &nqn, keys, log, &CHECK)?, name).await?;
         tell_report(timeline, &format!("{name}, read by itself"), &report);
     }
     Ok(())
 }
 
 /// The disks, and each replica's lvol behind a subsystem of its own.
-fn serve_config(copies: &[Copy], stores: &[String], port: u16) -> Value {
+fn serve_config(copies: &[Copy], stores: &[String], keys: &KeyFiles, port: u16) -> Value {
+    let add_key = |(name, path)| json!({ "method": "keyring_file_add_key", "params": { "name": name, "path": path } });
+    let keyring: Vec<Value> = keys.iter().map(add_key).collect();
     let mut bdevs = Vec::new();
     let mut nvmf = vec![json!({ "method": "nvmf_create_transport", "params": { "trtype": "TCP" } })];
     for (Copy { name, disk }, store) in copies.iter().zip(stores) {
         let nqn = addax_api::nqn::replica_nqn(name);
         let file = json!({ "name": format!("d.{name}"), "filename": disk, "block_size": 4096 });
         bdevs.push(json!({ "method": "bdev_uring_create", "params": file }));
-        let subsystem = json!({ "nqn": nqn, "serial_number": "REPLICA", "allow_any_host": true });
+        let subsystem = json!({ "nqn": nqn, "serial_number": "REPLICA" });
         nvmf.push(json!({ "method": "nvmf_create_subsystem", "params": subsystem }));
+        let host =
+            json!({ "nqn": nqn, "host": HOST, "dhchap_key": ENTRY_DHCHAP, "dhchap_ctrlr_key": ENTRY_DHCHAP_CTRLR });
+        nvmf.push(json!({ "method": "nvmf_subsystem_add_host", "params": host }));
         let namespace = json!({ "nqn": nqn, "namespace": { "bdev_name": format!("{store}/{name}") } });
         nvmf.push(json!({ "method": "nvmf_subsystem_add_ns", "params": namespace }));
         let address = json!({ "trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": port.to_string() });
@@ -331,7 +357,8 @@ fn serve_config(copies: &[Copy], stores: &[String], port: u16) -> Value {
         nvmf.push(json!({ "method": "nvmf_subsystem_add_listener", "params": listener }));
     }
     bdevs.push(json!({ "method": "bdev_wait_for_examine" }));
-    json!({ "subsystems": [{ "subsystem": "bdev", "config": bdevs }, { "subsystem": "nvmf", "config": nvmf }] })
+    let subsystems = [("keyring", keyring), ("bdev", bdevs), ("nvmf", nvmf)];
+    json!({ "subsystems": subsystems.map(|(name, config)| json!({ "subsystem": name, "config": config })) })
 }
 
 /// A disk's lvstore, read without any engine.

@@ -87,6 +87,21 @@ pub fn connect<'guest>(guest: &'guest Guest, target: &Target, options: &ConnectO
     Ok(Connection { guest, nqn: target.nqn.clone() })
 }
 
+/// Returns the `nvme connect` command that `addax volume attach` printed for `host`, with the address that the guest uses. The key
+/// files that the command reads are copied to the same paths in the guest.
+///
+/// # Errors
+/// When there is no such command, or a file cannot be copied.
+pub fn printed_command(guest: &Guest, printed: &str, host: &str) -> Result<String> {
+    let command = printed.lines().find(|line| line.contains("nvme connect") && line.contains(host));
+    let command = command.with_context(|| format!("no connect command for {host} in\n{printed}"))?;
+    for (file, _) in command.split("$(cat ").skip(1).filter_map(|rest| rest.split_once(')')) {
+        let (key, (dir, _)) = (std::fs::read_to_string(file)?, file.rsplit_once('/').context("a relative path")?);
+        guest.check(&format!("mkdir -p {dir} && printf %s {key} >{file}"), COMMAND_TIMEOUT)?;
+    }
+    Ok(command.replace("-a 127.0.0.1", &format!("-a {HOST_ADDRESS}")))
+}
+
 fn connect_command(target: &Target, options: &ConnectOptions) -> String {
     let mut command = format!(
         "nvme connect -t tcp -a {} -s {} -n '{}' --ctrl-loss-tmo={} --reconnect-delay={} \

@@ -111,7 +111,18 @@ fn a_host_needs_the_keys_of_its_secret_through_rotation_and_crashes() {
     };
     wait(lent, |count| *count == 0);
 
-    cluster.cli(&attach).unwrap();
+    // The host keeps its Secret when the flag is omitted, even after a detach, and addax-perf uses the saved keys with TLS.
+    cluster.cli(&["volume", "detach", "v"]).unwrap();
+    assert_eq!(cluster.json(&attach).unwrap()[0]["hosts"][0]["secret"], "s");
+    let target = cluster.attach("v", "node-1", 60).unwrap();
+    let done = target
+        .verify(&cluster.dir().join("writes.log"), &["--size", "64k", "--range", "64k"])
+        .unwrap()
+        .finish()
+        .unwrap();
+    assert_eq!(done.code, Some(0), "{done:#?}");
+
+    cluster.cli(&[&attach[..], &["--no-auth"]].concat()).unwrap();
     wait(|| host.connects("f", None, None), |is_in| *is_in);
 }
 

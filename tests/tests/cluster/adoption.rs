@@ -171,7 +171,7 @@ fn write_foreign_disk(path: &Path, lvol: &str, logs: &Logs) {
     call("bdev_lvol_create", json!({"lvs_name": "s", "lvol_name": lvol, "size_in_mib": 16, "thin_provision": true}));
     let alias = format!("s/{lvol}");
     let address = engine.export(&alias, NQN, e2e::spdk::free_port().unwrap()).unwrap().to_string();
-    let target = Target { address, nqn: NQN.to_owned(), volume: "data".to_owned(), namespace: None };
+    let target = Target { address, nqn: NQN.to_owned(), volume: "data".to_owned(), namespace: None, cluster_dir: None };
     for name in ["monday", "tuesday"] {
         logs.write(&target, "data");
         call("bdev_lvol_snapshot", json!({"lvol_name": alias, "snapshot_name": format!("{lvol}-snap-{name}")}));

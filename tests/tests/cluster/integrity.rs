@@ -39,7 +39,7 @@ impl Bench {
     fn new(choice: &str) -> Self {
         let cluster = LocalCluster::up(3).unwrap();
         cluster.cli(&["volume", "create", VOLUME, "--size", "16MiB", choice]).unwrap();
-        let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN];
+        let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"];
         let endpoint = cluster.json(&args).unwrap()[0].clone();
         let found = cluster.wait_healthy(VOLUME, 3).unwrap();
         let names = found["status"]["config"]["inSync"].as_array().unwrap().clone();
@@ -140,7 +140,7 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     // The next engine knows what the disks say.
     drop(host);
     bench.cluster.cli(&["volume", "detach", VOLUME]).unwrap();
-    let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN];
+    let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"];
     bench.cluster.cli(&args).unwrap();
     let mut host = bench.connect();
     bench.rot(near, 6);

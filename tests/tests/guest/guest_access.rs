@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use e2e::cluster::LocalCluster;
 use e2e::guest::forward::Forwarder;
-use e2e::guest::{Guest, GuestConfig, HOST_ADDRESS};
+use e2e::guest::{Guest, GuestConfig, nvme};
 use e2e::nvme_tcp::{HOST_NQN, Namespace, Refused};
 use e2e::objects::{Objects, wait};
 use nix::sys::signal::Signal;
@@ -40,16 +40,7 @@ fn the_printed_commands_connect_and_a_reservation_goes_with_the_volume() {
     cluster.cli(&["host-secret", "create", "s"]).unwrap();
     let printed =
         cluster.cli(&["volume", "attach", "v", "--node", "node-1", "--host-nqn", GUEST, "--host-secret", "s"]).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    cluster.cli(&["host-secret", "export", "s", "--to", folder.path().to_str().unwrap()]).unwrap();
-    for file in std::fs::read_dir(folder.path()).unwrap().flatten() {
-        run(&format!(
-            "printf %s {} >/etc/nvme/{}",
-            std::fs::read_to_string(file.path()).unwrap(),
-            file.file_name().display()
-        ));
-    }
-    let connect = printed.lines().find(|line| line.contains(GUEST)).unwrap().replace("127.0.0.1", HOST_ADDRESS);
+    let connect = nvme::printed_command(&guest, &printed, GUEST).unwrap();
     let (without_keys, _) = connect.split_once(" --dhchap-secret").unwrap();
     let device =
         format!("until dev=/dev/$(nvme-device {NQN} | grep ^device | cut -d' ' -f2); [ -b $dev ]; do sleep 0.1; done");

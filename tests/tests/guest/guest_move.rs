@@ -24,7 +24,7 @@ fn a_mounted_file_system_sees_the_death_and_the_move_of_its_engine_as_pauses() {
     assert_eq!(multipath.trim(), "Y", "the guest's kernel has no native multipath");
     cluster.create(VOLUME, 256).unwrap();
     let host = guest.check("cat /etc/nvme/hostnqn", COMMAND_TIMEOUT).unwrap();
-    let attach = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", host.trim()];
+    let attach = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", host.trim(), "--no-auth"];
     let first = Path::to(&cluster.json(&attach).unwrap()[0]);
     let before = cluster.epoch(VOLUME).unwrap();
     let (mut second, mut third) = (None, None);

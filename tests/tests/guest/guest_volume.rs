@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use e2e::cluster::{HOST, LocalCluster, Target};
 use e2e::guest::scenario::{self, scenario_ext4, scenario_reconnect};
-use e2e::guest::{Guest, HOST_ADDRESS};
+use e2e::guest::{Guest, HOST_ADDRESS, nvme};
 use nix::sys::signal::Signal;
 
 const VOLUME: &str = "guest";
@@ -19,7 +19,9 @@ fn linux_uses_the_volume_and_outlives_the_death_of_its_engine() {
     let cluster = LocalCluster::up(3).unwrap();
     let guest = Guest::boot(scenario::config().unwrap()).unwrap();
     cluster.create(VOLUME, 256).unwrap();
-    let target = attach(&cluster, &guest);
+    let guest_nqn = guest.check("cat /etc/nvme/hostnqn", Duration::from_secs(60)).unwrap();
+    connect_as_printed(&cluster, &guest, guest_nqn.trim());
+    let target = attach(&cluster, guest_nqn.trim());
     let (address, port) = target.address.rsplit_once(':').unwrap();
     assert_eq!(address, "127.0.0.1");
     let port = port.parse().unwrap();
@@ -43,10 +45,28 @@ fn linux_uses_the_volume_and_outlives_the_death_of_its_engine() {
     verify_raw(&cluster, &target);
 }
 
-/// Lets the guest's kernel and this test's own host connect.
-fn attach(cluster: &LocalCluster, guest: &Guest) -> Target {
-    let guest_nqn = guest.check("cat /etc/nvme/hostnqn", Duration::from_secs(60)).unwrap();
-    let hosts = ["--host-nqn", guest_nqn.trim(), "--host-nqn", HOST];
+/// Runs the commands of a default attachment, which authenticate, and reads from the volume.
+fn connect_as_printed(cluster: &LocalCluster, guest: &Guest, guest_nqn: &str) {
+    let printed = cluster.cli(&["volume", "attach", VOLUME, "--node", NODE, "--host-nqn", guest_nqn]).unwrap();
+    let connect = nvme::printed_command(guest, &printed, guest_nqn).unwrap();
+    let (without_keys, _) = connect.split_once(" --dhchap-secret").unwrap();
+    let hide_keys = printed.lines().find(|line| line.contains("chmod")).unwrap();
+    let nqn = addax_api::nqn::volume_nqn(VOLUME);
+    let script = format!(
+        "set -ex; modprobe nvme-tcp; if {without_keys}; then exit 1; fi
+        {connect} --keep-alive-tmo 60
+        {hide_keys}
+        ls -l /sys/class/nvme/*/dhchap_secret | grep -q '^-rw-------'
+        until dev=/dev/$(nvme-device {nqn} | grep ^device | cut -d' ' -f2); [ -b $dev ]; do sleep 0.1; done
+        dd if=$dev of=/dev/null bs=4k count=1; nvme disconnect -n {nqn}"
+    );
+    guest.check(&script, Duration::from_secs(300)).unwrap();
+    cluster.cli(&["volume", "detach", VOLUME]).unwrap();
+}
+
+/// Allows the guest's kernel and this test's own host. The scenarios connect without keys.
+fn attach(cluster: &LocalCluster, guest_nqn: &str) -> Target {
+    let hosts = ["--host-nqn", guest_nqn, "--host-nqn", HOST, "--no-auth"];
     let found = cluster.json(&[&["volume", "attach", VOLUME, "--node", NODE], &hosts[..]].concat()).unwrap();
     let endpoint = &found[0];
     let text = |name: &str| endpoint[name].as_str().unwrap().to_owned();
@@ -55,6 +75,7 @@ fn attach(cluster: &LocalCluster, guest: &Guest) -> Target {
         nqn: text("nqn"),
         volume: VOLUME.to_owned(),
         namespace: None,
+        cluster_dir: Some(cluster.dir()),
     }
 }
 

@@ -60,7 +60,7 @@ fn the_tools_use_a_replicated_volume_and_nobody_else_may() {
     let cluster = LocalCluster::up(3).unwrap();
     cluster.create("tools", 128).unwrap();
     let host = "nqn.2026-11.io.addax:host:tools";
-    cluster.cli(&["volume", "attach", "tools", "--node", "node-1", "--host-nqn", host]).unwrap();
+    cluster.cli(&["volume", "attach", "tools", "--node", "node-1", "--host-nqn", host, "--no-auth"]).unwrap();
     let volume = cluster.wait_healthy("tools", 3).unwrap();
     let endpoint = &volume["status"]["endpoint"];
     let (port, nqn) = (endpoint["trsvcid"].as_u64().unwrap(), endpoint["nqn"].as_str().unwrap());

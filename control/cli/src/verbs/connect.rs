@@ -1,89 +1,250 @@
-//! What a host has to type to reach a volume that was attached.
+//! The commands that connect a host to an attached volume, and the key files that these commands read.
+//!
+//! For a local cluster, the keys are saved as `<dir>/keys/<volume>/<host NQN>.<entry>`, where `addax-perf` finds them. With
+//! `--kubeconfig` nothing is saved, because the hosts are other machines; the commands then begin by exporting the keys.
+//!
+//! *Invariant.* The output names key files and never contains a key.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::fs::{self, Permissions};
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 
 use addax_api::Volume;
 use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK, Frontend};
 use addax_api::volume::Endpoint;
-use addax_api::volume_attachment::TicketParameters;
-use anyhow::Result;
-use kube::Client;
+use anyhow::{Context, Result};
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Client, ResourceExt};
+use serde::Serialize;
 
-use super::{api, api_error, host_secret};
+use super::{api, api_error, host_secret, tickets};
+use crate::cluster::layout::Layout;
 use crate::output::{self, Format};
 
-/// Where the commands expect a host's keys.
-const KEY_FOLDER: &str = "/etc/nvme";
+/// The directory of a host for keys that are not saved on this machine.
+const EXPORT_DIR: &str = "/etc/nvme";
 
-/// A host, and the name and the entries of its Secret.
-type Host = (String, Option<(String, Vec<&'static str>)>);
+/// The global flags that determine where key files are saved.
+#[derive(Debug, Default, clap::Args)]
+pub struct KeyStore {
+    #[arg(from_global)]
+    dir: Option<PathBuf>,
+    #[arg(from_global)]
+    kubeconfig: Option<PathBuf>,
+}
 
-/// Prints the endpoint; for people, as commands.
-pub async fn print(
-    client: &Client,
-    volume: &str,
-    endpoint: Endpoint,
-    ticket: &TicketParameters,
-    format: Format,
-) -> Result<()> {
-    if format != Format::Table {
-        return output::print(format, &[], &[endpoint], |_| Vec::new());
+/// An allowed host.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Host {
+    nqn: String,
+    /// `None` if the host does not authenticate.
+    secret: Option<String>,
+    /// The entries of the Secret.
+    #[serde(skip)]
+    entries: Vec<&'static str>,
+    /// The saved file of each entry. It is empty if the keys are not saved on this machine.
+    pub key_files: BTreeMap<&'static str, PathBuf>,
+}
+
+impl KeyStore {
+    /// The store of the local cluster in `dir`.
+    pub fn local(dir: &Path) -> Self {
+        Self { dir: Some(dir.to_owned()), kubeconfig: None }
     }
-    let spec = api::<Volume>(client).get(volume).await.map_err(api_error)?.spec;
-    let own = spec.allowed_hosts.iter().filter(|host| !ticket.allowed_hosts.contains(host));
-    let mut hosts = Vec::new();
-    for host in ticket.allowed_hosts.iter().chain(own) {
-        let of_ticket =
-            Some(&ticket.host_secret).filter(|name| !name.is_empty() && ticket.allowed_hosts.contains(host));
-        let secret = match spec.host_secrets.get(host).or(of_ticket) {
-            Some(name) => Some((name.clone(), host_secret::entries(&host_secret::find(client, name).await?))),
-            None => None,
+
+    fn volume_dir(&self, volume: &str) -> Option<PathBuf> {
+        let layout = Layout::new(self.dir.clone()).ok().filter(|_| self.kubeconfig.is_none())?;
+        Some(layout.dir().join("keys").join(volume))
+    }
+
+    /// Returns the hosts that `addax volume attach` or the volume's spec allows, and replaces the volume's key files with theirs.
+    /// A failure to write the files is only a warning, because the keys can still be exported.
+    pub async fn refresh(&self, client: &Client, volume: &str) -> Result<Vec<Host>> {
+        let spec = api::<Volume>(client).get(volume).await.map_err(api_error)?.spec;
+        let attachment = tickets::get(client, volume).await?;
+        let own: Vec<_> = attachment.spec.tickets.iter().filter(|(id, _)| tickets::is_own(id)).collect();
+        let node = own.first().map_or(&spec.node_id, |(_, ticket)| &ticket.node_id);
+        let mut allowed = tickets::allowed(&spec, &attachment, node);
+        allowed.retain(|host, _| {
+            spec.allowed_hosts.contains(host) || own.iter().any(|(_, own)| own.parameters.allowed_hosts.contains(host))
+        });
+        let mut secrets = BTreeMap::new();
+        for (host, name) in allowed.iter().filter(|_| spec.frontend == Frontend::Nvmf) {
+            if let Some(name) = name {
+                secrets.insert(host.as_str(), host_secret::find(client, name).await?);
+            }
+        }
+        let saved = self.volume_dir(volume).map(|dir| save(&dir, &secrets)).transpose();
+        let mut files = saved.inspect_err(|error| eprintln!("warning: {error:#}")).ok().flatten().unwrap_or_default();
+        let host = |nqn: &String| {
+            let secret = secrets.get(nqn.as_str());
+            Host {
+                nqn: nqn.clone(),
+                secret: secret.map(Secret::name_any),
+                entries: secret.map(host_secret::entries).unwrap_or_default(),
+                key_files: files.remove(nqn).unwrap_or_default(),
+            }
         };
-        hosts.push((host.clone(), secret));
+        Ok(allowed.keys().filter(|_| spec.frontend == Frontend::Nvmf).map(host).collect())
     }
-    print!("{}", commands(spec.frontend, &endpoint, &hosts)?);
+
+    /// Deletes the key files of a volume.
+    pub fn remove(&self, volume: &str) -> Result<()> {
+        self.volume_dir(volume).map_or(Ok(()), |dir| save(&dir, &BTreeMap::new()).map(drop))
+    }
+}
+
+/// Makes `dir` hold the keys of exactly these hosts, and returns their files by host and entry.
+fn save(dir: &Path, secrets: &BTreeMap<&str, Secret>) -> Result<BTreeMap<String, BTreeMap<&'static str, PathBuf>>> {
+    let mut saved = BTreeMap::new();
+    for (host, secret) in secrets {
+        let stem = host.replace('%', "%25").replace('/', "%2F");
+        saved.insert((*host).to_owned(), host_secret::export(secret, dir, &stem)?);
+    }
+    let files = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(saved),
+        result => result.with_context(|| format!("cannot list directory {}", dir.display()))?,
+    };
+    for path in files.flatten().map(|file| file.path()) {
+        let is_key = host_secret::ENTRIES.iter().any(|entry| path.extension().is_some_and(|found| found == *entry));
+        if is_key && !saved.values().flat_map(BTreeMap::values).any(|file| *file == path) {
+            fs::remove_file(&path).with_context(|| format!("cannot delete key file {}", path.display()))?;
+        }
+    }
+    for dir in dir.ancestors().take(2) {
+        // Only an empty directory is deleted. One that stays may have been restored from a backup with another mode.
+        if fs::remove_dir(dir).is_err() {
+            fs::set_permissions(dir, Permissions::from_mode(0o700))
+                .with_context(|| format!("cannot set the mode of directory {}", dir.display()))?;
+        }
+    }
+    Ok(saved)
+}
+
+/// Prints the endpoint and its hosts. The table format prints them as commands.
+pub async fn print(client: &Client, volume: &str, endpoint: Endpoint, hosts: Vec<Host>, format: Format) -> Result<()> {
+    #[derive(Serialize)]
+    struct Attached {
+        #[serde(flatten)]
+        endpoint: Endpoint,
+        hosts: Vec<Host>,
+    }
+    if format != Format::Table {
+        return output::print(format, &[], &[Attached { endpoint, hosts }], |_| Vec::new());
+    }
+    let frontend = api::<Volume>(client).get(volume).await.map_err(api_error)?.spec.frontend;
+    print!("{}", commands(frontend, &endpoint, &hosts)?);
     Ok(())
 }
 
+/// The warning about a host that has no keys.
+pub fn unauthenticated(host: &str) -> String {
+    format!("host {host} is allowed without authentication: any process that reaches the port can use its NQN")
+}
+
 fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<String> {
-    let Endpoint { nqn, traddr, trsvcid, path, .. } = endpoint;
-    let mut text = match frontend {
-        Frontend::Nbd => return Ok(format!("attached; on its node:\n  qemu-img info '{path}'\n")),
-        Frontend::Ublk => return Ok(format!("attached; on its node it is the block device {path}\n")),
-        Frontend::Vhost => {
-            return Ok(format!(
-                "attached; for a QEMU on its node, with the guest's memory as RAM:\n  \
-                 -object memory-backend-memfd,id=mem,size=RAM,share=on -machine memory-backend=mem \\\n  \
-                 -chardev socket,id=disk,path={path},reconnect=1 -device vhost-user-blk-pci,chardev=disk\n"
-            ));
-        }
-        Frontend::None => return Ok("attached; with frontend none no host can reach it\n".to_owned()),
+    let path = &endpoint.path;
+    Ok(match frontend {
+        Frontend::Nbd => format!("attached; on its node:\n  qemu-img info '{path}'\n"),
+        Frontend::Ublk => format!("attached; on its node it is the block device {path}\n"),
+        Frontend::Vhost => format!(
+            "attached; for a QEMU on its node, with the guest's memory as RAM:\n  \
+             -object memory-backend-memfd,id=mem,size=RAM,share=on -machine memory-backend=mem \\\n  \
+             -chardev socket,id=disk,path={path},reconnect=1 -device vhost-user-blk-pci,chardev=disk\n"
+        ),
+        Frontend::None => "attached; with frontend none no host can reach it\n".to_owned(),
         Frontend::Nvmf if hosts.is_empty() => {
-            return Ok("attached; no host may connect yet: give its NQN with --host-nqn\n".to_owned());
+            "attached; no host may connect yet: give its NQN with --host-nqn\n".to_owned()
         }
-        Frontend::Nvmf => "attached; on a host that may connect:\n  modprobe nvme-tcp\n".to_owned(),
-    };
-    for (host, secret) in hosts {
-        let mut connect = format!("  nvme connect -t tcp -a {traddr} -s {trsvcid} -n {nqn} -q {host}");
-        if let Some((name, entries)) = secret {
-            writeln!(text, "  addax host-secret export {name} --to {KEY_FOLDER}    # or copy these files there")?;
-            for entry in entries {
-                let key = format!("\"$(cat {KEY_FOLDER}/{name}.{entry})\"");
-                match *entry {
-                    ENTRY_DHCHAP => write!(connect, " --dhchap-secret {key}")?,
-                    ENTRY_DHCHAP_CTRLR => write!(connect, " --dhchap-ctrl-secret {key}")?,
-                    ENTRY_PSK => {
-                        writeln!(
-                            text,
-                            "  nvme check-tls-key --insert --identity 1 -n {host} -c {nqn} -d {key}    # tlshd has to run"
-                        )?;
-                        connect += " --tls";
-                    }
-                    _ => {}
-                }
+        Frontend::Nvmf => {
+            hosts.iter().map(|host| nvme_commands(endpoint, host)).collect::<Result<Vec<_>>>()?.join("\n")
+        }
+    })
+}
+
+fn nvme_commands(Endpoint { nqn, traddr, trsvcid, .. }: &Endpoint, host: &Host) -> Result<String> {
+    let (name, secret) = (quote(&host.nqn), host.secret.as_deref().unwrap_or_default());
+    let mut text = format!("To connect host {name}, run these commands in a root shell on it:\n  modprobe nvme-tcp\n");
+    if !secret.is_empty() && host.key_files.is_empty() {
+        writeln!(text, "  addax host-secret export {secret} --to {EXPORT_DIR}    # or copy these files there")?;
+    }
+    let target = if traddr.contains(':') { format!("[{traddr}]:{trsvcid}") } else { format!("{traddr}:{trsvcid}") };
+    let mut connect = format!("nvme connect -t tcp -a {traddr} -s {trsvcid} -n {nqn} -q {name}");
+    let mut perf = format!("addax-perf run --target {} --nqn {nqn} --host-nqn {name}", quote(&target));
+    for entry in &host.entries {
+        let saved = host.key_files.get(entry).map(|file| file.display().to_string());
+        let file = quote(&saved.unwrap_or_else(|| format!("{EXPORT_DIR}/{secret}.{entry}")));
+        // nvme-cli takes a key only as an argument. This keeps it out of the terminal and the shell's history.
+        let key = format!("\"$(cat {file})\"");
+        let (nvme_option, perf_option) = match *entry {
+            ENTRY_DHCHAP => (format!("--dhchap-secret {key}"), "--dhchap-secret-file"),
+            ENTRY_DHCHAP_CTRLR => (format!("--dhchap-ctrl-secret {key}"), "--dhchap-ctrl-secret-file"),
+            ENTRY_PSK => {
+                let insert = format!("nvme check-tls-key --insert --identity 1 -n {name} -c {nqn} -d {key}");
+                writeln!(text, "  {insert}    # tlshd has to run")?;
+                ("--tls".to_owned(), "--psk-file")
             }
-        }
-        writeln!(text, "{connect}")?;
+            _ => continue,
+        };
+        write!(connect, " {nvme_option}")?;
+        write!(perf, " {perf_option} {file}")?;
+    }
+    writeln!(text, "  {connect}")?;
+    if host.entries.contains(&ENTRY_DHCHAP) {
+        writeln!(text, "  chmod go= /sys/class/nvme/*/dhchap_*secret    # Linux shows the keys there to all users")?;
+    }
+    writeln!(text, "To measure reads without the kernel's driver:\n  {perf}")?;
+    if secret.is_empty() {
+        writeln!(text, "warning: {}", unauthenticated(&name))?;
     }
     Ok(text)
+}
+
+/// Quotes a word for a POSIX shell, if it needs that.
+fn quote(word: &str) -> String {
+    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "%+-./:@_".contains(c));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::ByteString;
+
+    use super::*;
+
+    #[test]
+    fn keys_that_are_not_saved_are_exported_first_and_names_are_quoted() {
+        let endpoint = Endpoint { nqn: "nqn.v".into(), traddr: "fd00::1".into(), trsvcid: 4420, ..Endpoint::default() };
+        let (nqn, entries) = ("nqn.a:it's $(me)".to_owned(), vec![ENTRY_DHCHAP]);
+        let host = Host { nqn, secret: Some("s".into()), entries, ..Host::default() };
+        let text = nvme_commands(&endpoint, &host).unwrap();
+        for expected in [
+            "addax host-secret export s --to /etc/nvme",
+            r#"-q 'nqn.a:it'\''s $(me)' --dhchap-secret "$(cat /etc/nvme/s.dhchapKey)""#,
+            "--target '[fd00::1]:4420'",
+            "--dhchap-secret-file /etc/nvme/s.dhchapKey",
+        ] {
+            assert!(text.contains(expected), "{expected} is missing in\n{text}");
+        }
+    }
+
+    #[test]
+    fn key_files_stay_in_their_directory_and_only_they_are_deleted() {
+        let root = tempfile::tempdir().unwrap();
+        let (store, dir) = (KeyStore::local(root.path()), root.path().join("keys/v"));
+        let data = Some([(ENTRY_DHCHAP.to_owned(), ByteString(b"key".into()))].into());
+        let saved = save(&dir, &[("nqn.a:/../../x", Secret { data, ..Secret::default() })].into()).unwrap();
+        let file = &saved["nqn.a:/../../x"][ENTRY_DHCHAP];
+        assert_eq!(*file, dir.join("nqn.a:%2F..%2F..%2Fx.dhchapKey"));
+        fs::write(dir.join("notes"), "").unwrap();
+        store.remove("v").unwrap();
+        assert!(!file.exists());
+        fs::remove_file(dir.join("notes")).unwrap();
+        store.remove("v").unwrap();
+        assert!(!root.path().join("keys").exists());
+    }
 }

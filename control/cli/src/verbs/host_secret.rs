@@ -3,7 +3,9 @@
 //! *Invariant.* No key is printed, and none is taken from the command line: `export` writes files that are their owner's alone.
 
 use std::collections::BTreeMap;
+use std::fs::{DirBuilder, Permissions};
 use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use addax_agent::keys::Key;
@@ -14,14 +16,15 @@ use clap::Subcommand;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, ListParams, PostParams};
-use kube::{Client, ResourceExt};
+use kube::{Client, Resource, ResourceExt};
 use serde::Serialize;
 
+use super::connect::KeyStore;
 use super::{api, api_error};
 use crate::output::{self, Format};
 
 /// All entries that count.
-const ENTRIES: [&str; 3] = [ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK];
+pub(super) const ENTRIES: [&str; 3] = [ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK];
 
 #[derive(Debug, Subcommand)]
 pub enum HostSecretVerb {
@@ -43,13 +46,15 @@ pub enum HostSecretVerb {
     Rotate {
         /// Name of the Secret.
         name: String,
+        #[command(flatten)]
+        keys: KeyStore,
     },
     /// Write the keys of a Secret into files NAME.ENTRY, for its host.
     #[command(after_help = "Example: addax host-secret export db1 --to /etc/nvme")]
     Export {
         /// Name of the Secret.
         name: String,
-        /// The folder.
+        /// Directory for the files. It is created if it does not exist.
         #[arg(long, value_name = "FOLDER")]
         to: PathBuf,
     },
@@ -84,18 +89,21 @@ pub async fn run(client: &Client, verb: HostSecretVerb, format: Format) -> Resul
             };
             vec![secrets.create(&PostParams::default(), &secret).await.map_err(api_error)?]
         }
-        HostSecretVerb::Rotate { name } => {
+        HostSecretVerb::Rotate { name, keys: store } => {
             let mut secret = find(client, &name).await?;
             let keys = new_keys(entries(&secret))?;
             secret.data.get_or_insert_default().extend(keys);
-            vec![secrets.replace(&name, &PostParams::default(), &secret).await.map_err(api_error)?]
+            let rotated = secrets.replace(&name, &PostParams::default(), &secret).await.map_err(api_error)?;
+            for volume in users(client).await?.remove(&name).unwrap_or_default() {
+                if let Err(error) = store.refresh(client, &volume).await {
+                    eprintln!("warning: cannot update the saved key files of volume {volume}: {error:#}");
+                }
+            }
+            vec![rotated]
         }
         HostSecretVerb::Export { name, to } => {
-            let secret = find(client, &name).await?;
-            let keys = secret.data.iter().flatten().filter(|(entry, _)| ENTRIES.contains(&entry.as_str()));
-            let files: Result<Vec<String>> =
-                keys.map(|(entry, key)| export(&to, &format!("{name}.{entry}"), &key.0)).collect();
-            return output::print(format, &["file"], &files?, |file| vec![file.clone()]);
+            let files: Vec<PathBuf> = export(&find(client, &name).await?, &to, &name)?.into_values().collect();
+            return output::print(format, &["file"], &files, |file| vec![file.display().to_string()]);
         }
         HostSecretVerb::Ls => secrets.list(&ListParams::default()).await.map_err(api_error)?.items,
         HostSecretVerb::Rm { name } => {
@@ -138,17 +146,38 @@ fn new_keys(entries: impl IntoIterator<Item = &'static str>) -> Result<BTreeMap<
     entries.into_iter().map(new).collect()
 }
 
-/// Replaces the file as a whole, by one that is its owner's alone whatever was there.
-fn export(folder: &Path, name: &str, key: &[u8]) -> Result<String> {
-    let path = folder.join(name);
-    let write = || {
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+/// Creates a Secret with keys for bidirectional DH-HMAC-CHAP that is deleted with `volume`. An existing one is kept as it is.
+pub(super) async fn generate(client: &Client, name: &str, volume: &Volume) -> Result<()> {
+    let owner_references = volume.owner_ref(&()).map(|owner| vec![owner]);
+    let secret = Secret {
+        metadata: ObjectMeta { name: Some(name.to_owned()), owner_references, ..ObjectMeta::default() },
+        data: Some(new_keys([ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR])?),
+        ..Secret::default()
+    };
+    match api::<Secret>(client).create(&PostParams::default(), &secret).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        result => result.map(drop).map_err(api_error).with_context(|| format!("cannot create Secret {name}")),
+    }
+}
+
+/// Atomically writes each key to `<dir>/<stem>.<entry>` with mode 0600, and returns the files by entry. Missing directories are
+/// created with mode 0700.
+pub(super) fn export(secret: &Secret, dir: &Path, stem: &str) -> Result<BTreeMap<&'static str, PathBuf>> {
+    let write = |path: &Path, key: &[u8]| {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        let mut file =
+            tempfile::Builder::new().suffix(".part").permissions(Permissions::from_mode(0o600)).tempfile_in(dir)?;
         file.write_all(key)?;
         file.as_file().sync_all()?;
-        Ok::<_, std::io::Error>(file.persist(&path)?)
+        Ok::<_, std::io::Error>(file.persist(path)?)
     };
-    write().with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(path.display().to_string())
+    let keys = ENTRIES.into_iter().filter_map(|entry| Some((entry, secret.data.as_ref()?.get(entry)?)));
+    keys.map(|(entry, key)| {
+        let path = dir.join(format!("{stem}.{entry}"));
+        write(&path, &key.0).with_context(|| format!("cannot write key file {}", path.display()))?;
+        Ok((entry, path))
+    })
+    .collect()
 }
 
 /// By Secret, the volumes that name it or are attached with it.

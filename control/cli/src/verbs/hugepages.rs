@@ -1,5 +1,6 @@
 //! `addax hugepages status|reserve|release`: the host's hugepages, and which of them are ours.
 
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 use addax_hugepages::{PageSize, PoolId, Reserver, Status};
@@ -41,8 +42,9 @@ fn parse_page_size(text: &str) -> Result<PageSize, String> {
 
 pub fn run(verb: HugepagesVerb, format: Format) -> Result<()> {
     let ledger = PathBuf::from(LEDGER);
-    if let (Some(folder), false) = (ledger.parent(), matches!(verb, HugepagesVerb::Status)) {
-        std::fs::create_dir_all(folder).with_context(|| format!("make folder {}", folder.display()))?;
+    if let (Some(dir), false) = (ledger.parent(), matches!(verb, HugepagesVerb::Status)) {
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
+        created.with_context(|| format!("cannot create directory {}", dir.display()))?;
     }
     let reserver = Reserver::host(ledger)?;
     match verb {

@@ -4,7 +4,7 @@
 mod adopt;
 mod choices;
 mod clone;
-mod connect;
+pub mod connect;
 pub mod disk;
 pub mod engine_image;
 pub mod events;
@@ -19,6 +19,7 @@ mod removal;
 mod room;
 pub mod setting;
 pub mod snapshot;
+pub mod tickets;
 pub mod top;
 mod trim;
 pub mod uninstall;

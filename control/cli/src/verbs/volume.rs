@@ -6,21 +6,19 @@ use std::time::Duration;
 
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
 use addax_api::volume::{CONDITION_DELETION_BLOCKED, Endpoint, Robustness, VolumeSource, VolumeState};
-use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketParameters, TicketType, VolumeAttachmentSpec};
+use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
 use addax_plan::volume::attachment_obstacle;
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
-use kube::{Api, Client, ResourceExt};
-use serde_json::json;
+use kube::api::{DeleteParams, ListParams, PostParams};
+use kube::{Client, ResourceExt};
 
 use super::choices::Choices;
+use super::connect::{self, Host, KeyStore};
 use super::recovery::{self, Ask};
-use super::{
-    adopt, api, api_error, because, clone, connect, events, expand, host_secret, progress, room, setting, verify,
-    wait_until,
-};
+use super::tickets::{self, HostArgs};
+use super::{adopt, api, api_error, because, clone, events, expand, progress, room, setting, verify, wait_until};
 use crate::output::{self, Format};
 
 /// Bytes of the largest volume.
@@ -120,7 +118,10 @@ pub enum VolumeVerb {
         /// Name of the volume.
         name: String,
     },
-    /// Attach a volume to a node, let hosts connect, and print what they have to type.
+    /// Attach a volume to a node, allow hosts to connect, and print their connect commands.
+    ///
+    /// Each host gets its own keys for bidirectional DH-HMAC-CHAP authentication, and keeps them until the volume is removed. For a
+    /// local cluster, the keys are also saved in its directory under keys/, where addax-perf finds them.
     #[command(after_help = "Example: addax volume attach data --node node-1 --host-nqn \"$(cat /etc/nvme/hostnqn)\"")]
     Attach {
         /// Name of the volume.
@@ -128,12 +129,10 @@ pub enum VolumeVerb {
         /// Node that serves it.
         #[arg(long)]
         node: String,
-        /// NQN of a host that may connect; may be repeated. Nobody else may.
-        #[arg(long = "host-nqn", value_parser = parse_nqn)]
-        host_nqn: Vec<String>,
-        /// Secret with the keys that these hosts have to show; `addax host-secret create` makes one.
-        #[arg(long, requires = "host_nqn", value_name = "NAME")]
-        host_secret: Option<String>,
+        #[command(flatten)]
+        hosts: HostArgs,
+        #[command(flatten)]
+        keys: KeyStore,
         /// Seconds to wait.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
@@ -146,6 +145,8 @@ pub enum VolumeVerb {
         /// Node that is to serve it.
         #[arg(long)]
         node: String,
+        #[command(flatten)]
+        keys: KeyStore,
         /// Seconds to wait.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
@@ -263,7 +264,7 @@ pub enum VolumeVerb {
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Remove a volume and its data. It must be detached.
+    /// Remove a volume, its data and the keys that `attach` generated for it. It must be detached.
     #[command(after_help = "Example: addax volume rm data --yes")]
     Rm {
         /// Name of the volume.
@@ -271,6 +272,8 @@ pub enum VolumeVerb {
         /// Do not ask.
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        keys: KeyStore,
         /// Seconds to wait.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
@@ -290,15 +293,6 @@ fn parse_volume_size(text: &str) -> Result<i64, String> {
 /// Numbers of copies that a volume can have.
 fn copies() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=20)
-}
-
-fn parse_nqn(text: &str) -> Result<String, String> {
-    let well_formed = text.starts_with("nqn.") && (11..=223).contains(&text.len()) && text.contains(':');
-    if well_formed {
-        Ok(text.to_owned())
-    } else {
-        Err(format!("{text:?} is not an NQN: nqn.yyyy-mm.domain:name, 11 to 223 bytes, is allowed"))
-    }
 }
 
 pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool) -> Result<()> {
@@ -363,19 +357,19 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
         }
         VolumeVerb::Events { name, args } => events::run(client, Some(&name), &args, format).await,
         VolumeVerb::Show { name } => show(client, &name, format).await,
-        VolumeVerb::Attach { name, node, host_nqn, host_secret, timeout } => {
-            let hosts = TicketParameters { allowed_hosts: host_nqn, host_secret: host_secret.unwrap_or_default() };
-            let limit = Duration::from_secs(timeout);
+        VolumeVerb::Attach { name, node, hosts, keys, timeout } => {
+            request_attachment(client, &name, &node, &hosts).await?;
             let bar = progress(quiet, format!("{name}: being attached to {node}"));
-            let endpoint = attach(client, &name, &node, &hosts, limit).await?;
+            let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            connect::print(client, &name, endpoint, &hosts, format).await
+            connect::print(client, &name, endpoint, hosts, format).await
         }
-        VolumeVerb::Move { name, node, timeout } => {
+        VolumeVerb::Move { name, node, keys, timeout } => {
+            request_move(client, &name, &node).await?;
             let bar = progress(quiet, format!("{name}: being moved to {node}"));
-            let (endpoint, hosts) = move_to(client, &name, &node, Duration::from_secs(timeout)).await?;
+            let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            connect::print(client, &name, endpoint, &hosts, format).await
+            connect::print(client, &name, endpoint, hosts, format).await
         }
         VolumeVerb::Detach { name, timeout } => {
             let bar = progress(quiet, format!("{name}: being detached"));
@@ -410,14 +404,14 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             let ask = Ask { replica, ..ask(name, RecoveryAction::Purge, timeout) };
             recovery::run(client, ask, yes_i_lose_data, format, quiet).await
         }
-        VolumeVerb::Rm { name, yes, timeout } => {
+        VolumeVerb::Rm { name, yes, keys, timeout } => {
             if !yes && !confirm(&name)? {
                 bail!("{name}: not removed");
             }
             let bar = progress(quiet, format!("{name}: being removed with its data"));
             remove(client, &name, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
-            Ok(())
+            keys.remove(&name)
         }
     }
 }
@@ -459,14 +453,8 @@ pub async fn wait_created(client: &Client, volume: &str, limit: Duration) -> Res
     waited.map_err(|e| if reason.is_empty() { e } else { e.context(reason) })
 }
 
-/// Puts this program's ticket in and waits until the volume is attached to the node.
-pub async fn attach(
-    client: &Client,
-    volume: &str,
-    node: &str,
-    hosts: &TicketParameters,
-    limit: Duration,
-) -> Result<Endpoint> {
+/// Requests that the volume be attached to the node for these hosts.
+pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts: &HostArgs) -> Result<()> {
     let volumes = api::<Volume>(client);
     let found = volumes.get_opt(volume).await.map_err(api_error)?;
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
@@ -474,19 +462,28 @@ pub async fn attach(
     if found.metadata.deletion_timestamp.is_some() {
         bail!("volume {volume} is being removed");
     }
-    if found.spec.frontend.is_local() && !hosts.allowed_hosts.is_empty() {
+    if found.spec.frontend.is_local() && !hosts.host_nqn.is_empty() {
         bail!("--host-nqn: volume {volume} has a frontend for its node alone; hosts are allowed with frontend nvmf");
-    }
-    if !hosts.host_secret.is_empty() {
-        host_secret::find(client, &hosts.host_secret).await?;
     }
     let at = found.spec.node_id.as_str();
     if !at.is_empty() && at != node && is_held(client, volume, TicketType::is_for_hosts).await? {
         bail!("volume {volume} is attached to {at}: move it, or detach it first, or attach it there");
     }
-    let ticket = Ticket { type_: TicketType::Api, node_id: node.to_owned(), parameters: hosts.clone() };
-    put_ticket(&api(client), volume, &ticket).await?;
-    wait_served(client, volume, node, limit).await
+    tickets::put(client, &found, node, hosts).await
+}
+
+/// Waits until the node serves the volume, and returns the endpoint and the allowed hosts. Their key files are saved even after a
+/// timeout, because the attachment may still complete.
+pub async fn wait_attached(
+    client: &Client,
+    volume: &str,
+    node: &str,
+    keys: &KeyStore,
+    limit: Duration,
+) -> Result<(Endpoint, Vec<Host>)> {
+    let endpoint = wait_served(client, volume, node, limit).await;
+    let hosts = keys.refresh(client, volume).await;
+    Ok((endpoint?, hosts?))
 }
 
 /// Whether a ticket of such a type wants the volume. Those of the system's own work go by themselves.
@@ -515,50 +512,20 @@ async fn wait_served(client: &Client, volume: &str, node: &str, limit: Duration)
     Err(because(error, ticket.as_ref().map(|ticket| ticket.message.as_str())))
 }
 
-/// Moves this program's ticket to another node and waits until that serves the volume: the engine is closed in order, and
-/// another one opens it. Gives where it is served then, and the hosts that may connect.
-pub async fn move_to(
-    client: &Client,
-    volume: &str,
-    node: &str,
-    limit: Duration,
-) -> Result<(Endpoint, TicketParameters)> {
+/// Requests that another node serve the volume: the engine closes cleanly, and a new one opens the volume there.
+async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
     require_node(client, node).await?;
-    let attachments = api::<VolumeAttachment>(client);
-    let tickets = attachments.get_opt(volume).await.map_err(api_error)?.map(|found| found.spec.tickets);
-    let tickets = tickets.unwrap_or_default();
-    let Some(ticket) = tickets.get(TICKET_CLI) else {
+    let attachment = tickets::get(client, volume).await?;
+    let Some(ticket) = attachment.spec.tickets.get(TICKET_CLI) else {
         bail!("volume {volume} was not attached by 'addax volume attach': whoever attached it must move it");
     };
-    let holds = |(id, other): &(&String, &Ticket)| *id != TICKET_CLI && other.node_id == ticket.node_id;
+    let holds = |(id, other): &(&String, &Ticket)| !tickets::is_own(id) && other.node_id == ticket.node_id;
     if ticket.node_id != node
-        && let Some((holder, _)) = tickets.iter().find(holds)
+        && let Some((holder, _)) = attachment.spec.tickets.iter().find(holds)
     {
         bail!("volume {volume}: ticket {holder} holds it on {} as well", ticket.node_id);
     }
-    let patch = json!({ "spec": { "tickets": { TICKET_CLI: { "nodeID": node } } } });
-    attachments.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
-    let endpoint = wait_served(client, volume, node, limit).await?;
-    Ok((endpoint, ticket.parameters.clone()))
-}
-
-async fn put_ticket(attachments: &Api<VolumeAttachment>, volume: &str, ticket: &Ticket) -> Result<()> {
-    let spec =
-        VolumeAttachmentSpec { volume: volume.to_owned(), tickets: [(TICKET_CLI.to_owned(), ticket.clone())].into() };
-    let object = VolumeAttachment::new(volume, spec);
-    match attachments.create(&PostParams::default(), &object).await {
-        Err(kube::Error::Api(status)) if status.code == 409 => {
-            // A merge keeps what is left out.
-            let TicketParameters { allowed_hosts, host_secret } = &ticket.parameters;
-            let mut whole = json!(ticket);
-            whole["parameters"] =
-                json!({"allowedHosts": allowed_hosts, "hostSecret": Some(host_secret).filter(|name| !name.is_empty())});
-            let patch = json!({ "spec": { "tickets": { TICKET_CLI: whole } } });
-            attachments.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
-            Ok(())
-        }
-        other => other.map(drop).map_err(api_error),
-    }
+    tickets::move_to(client, &attachment, node).await
 }
 
 /// Takes this program's ticket away and waits until the volume is detached.
@@ -567,12 +534,7 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
     if volumes.get_opt(volume).await.map_err(api_error)?.is_none() {
         bail!("volume {volume:?} does not exist");
     }
-    let patch = json!({ "spec": { "tickets": { TICKET_CLI: null } } });
-    let attachments = api::<VolumeAttachment>(client);
-    match attachments.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await {
-        Err(kube::Error::Api(status)) if status.code == 404 => {}
-        other => drop(other.map_err(api_error)?),
-    }
+    tickets::withdraw(client, volume).await?;
     let mut why = None;
     let waited = wait_until(&volumes, volume, limit, "detached", |found| {
         // One that was deleted while it was attached goes as soon as it is detached.
@@ -584,7 +546,7 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
     })
     .await;
     let Err(error) = waited else { return Ok(()) };
-    let tickets = attachments.get_opt(volume).await.ok().flatten().map(|found| found.spec.tickets).unwrap_or_default();
+    let tickets = tickets::get(client, volume).await.map(|found| found.spec.tickets).unwrap_or_default();
     let holder = tickets.iter().find(|(_, ticket)| ticket.type_.is_for_hosts()).map(|(id, ticket)| {
         format!(
             "ticket {id} holds it on node {}; {}",
@@ -687,6 +649,16 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     }
     if let Some(reason) = status.consistency_reason {
         println!("consistency: bestEffort, since {}", reason.explanation());
+    }
+    let attachment = tickets::get(client, volume).await?;
+    let hosts = tickets::allowed(&found.spec, &attachment, &found.spec.node_id);
+    // A local frontend takes effect only at the next attachment.
+    let is_nvmf = status.endpoint.as_ref().map_or(!found.spec.frontend.is_local(), |endpoint| endpoint.path.is_empty());
+    for (host, secret) in hosts.iter().filter(|_| is_nvmf) {
+        match secret {
+            Some(secret) => println!("host {host} authenticates with the keys of Secret {secret}"),
+            None => println!("warning: {}", connect::unauthenticated(host)),
+        }
     }
     for account in &status.recoveries {
         let outcome = if account.outcome == RecoveryOutcome::Done { "done" } else { "refused" };

@@ -155,7 +155,7 @@ fn else_rule_02_overlapping_writes_leave_equal_copies() {
     let mut run = command_in(Some(&net.file(HOST_PLACE)), &program("addax-perf").unwrap());
     run.args(["run", "--target", &target.address, "--nqn", &target.nqn, "--host-nqn", HOST, "--no-pin", "--quiet"]);
     run.args(["-o", "json", "--rw", "randwrite", "--bs", "8k", "--range", "64k", "--connections", "4", "--time", "3s"]);
-    let done = run.stdin(Stdio::null()).output().unwrap();
+    let done = run.env("ADDAX_DIR", scene.cluster.dir()).stdin(Stdio::null()).output().unwrap();
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     let report: serde_json::Value = serde_json::from_slice(&done.stdout).unwrap();
     assert!(report["total"]["ios"].as_u64() > Some(100), "{report:#}");

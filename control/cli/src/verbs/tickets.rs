@@ -1,0 +1,238 @@
+//! The attachment tickets of `addax volume attach`, and the choice of each host's keys.
+//!
+//! A ticket names one Secret, so the command writes one ticket per Secret: `cli`, `cli-2` and so on. By default each host has its
+//! own Secret for each volume. The Volume owns that Secret, so the API server deletes both together.
+//!
+//! *Invariants.* All of these tickets change in one request, so no host is ever allowed before its Secret is named. A host keeps
+//! its Secret, even across a detach, until `--host-secret` or `--no-auth` changes it.
+
+use std::collections::BTreeMap;
+
+use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType, VolumeAttachmentSpec};
+use addax_api::{GROUP, Volume, VolumeAttachment, VolumeSpec};
+use anyhow::{Result, ensure};
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::{Client, ResourceExt};
+use serde_json::{Map, Value, json};
+use uuid::Uuid;
+
+use super::{api, api_error, host_secret, if_there};
+
+/// Maximum number of this command's tickets. A VolumeAttachment holds 64, and other requesters need some.
+const TICKETS_MAX: usize = 32;
+
+/// The name of each host's Secret, by host NQN. `None` means that the host does not authenticate.
+pub type Secrets = BTreeMap<String, Option<String>>;
+
+/// The hosts to allow, and how they authenticate.
+#[derive(Debug, Default, clap::Args)]
+pub struct HostArgs {
+    /// NQN of a host that may connect; may be repeated. The list replaces that of an earlier `attach`.
+    #[arg(long, value_parser = parse_nqn)]
+    pub host_nqn: Vec<String>,
+    /// Existing Secret with the keys of these hosts; see `addax host-secret create`. By default each host keeps the keys that it
+    /// has for this volume, or gets new ones.
+    #[arg(long, requires = "host_nqn", value_name = "NAME")]
+    pub host_secret: Option<String>,
+    /// Allow these hosts without authentication. Any process that reaches the port and knows a host's NQN can use the volume.
+    #[arg(long, conflicts_with = "host_secret")]
+    pub no_auth: bool,
+}
+
+fn parse_nqn(text: &str) -> Result<String, String> {
+    let well_formed = text.starts_with("nqn.") && (11..=223).contains(&text.len()) && text.contains(':');
+    if well_formed {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("{text:?} is not an NQN: nqn.yyyy-mm.domain:name, 11 to 223 bytes, is allowed"))
+    }
+}
+
+fn own_ids() -> impl Iterator<Item = String> {
+    std::iter::once(TICKET_CLI.to_owned()).chain((2..=TICKETS_MAX).map(|number| format!("{TICKET_CLI}-{number}")))
+}
+
+/// Whether `addax volume attach` writes the ticket of this name.
+pub fn is_own(id: &str) -> bool {
+    own_ids().any(|own| own == id)
+}
+
+/// The volume's attachment, which is empty if it does not exist yet.
+pub async fn get(client: &Client, volume: &str) -> Result<VolumeAttachment> {
+    let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
+    Ok(found.unwrap_or_else(|| VolumeAttachment::new(volume, VolumeAttachmentSpec::default())))
+}
+
+/// The hosts that are allowed while the volume is attached to `node`. The precedence is the manager's: the volume's own Secrets,
+/// then those of the tickets in reverse order of their names.
+pub fn allowed(spec: &VolumeSpec, attachment: &VolumeAttachment, node: &str) -> Secrets {
+    let mut hosts: Secrets = spec.allowed_hosts.iter().map(|host| (host.clone(), None)).collect();
+    for Ticket { parameters, .. } in attachment.spec.tickets.values().filter(|ticket| ticket.node_id == node) {
+        for host in &parameters.allowed_hosts {
+            let secret = hosts.entry(host.clone()).or_default();
+            if !parameters.host_secret.is_empty() {
+                *secret = Some(parameters.host_secret.clone());
+            }
+        }
+    }
+    for (host, secret) in &mut hosts {
+        *secret = spec.host_secrets.get(host).cloned().or(secret.take());
+    }
+    hosts
+}
+
+/// Identifies a host of one volume. The volume's UID keeps a later volume of the same name from inheriting keys.
+fn host_id(volume: &Volume, host: &str) -> String {
+    let text = format!("{}/{host}", volume.uid().unwrap_or_default());
+    format!("{:016x}", Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes()).as_u64_pair().1)
+}
+
+/// The name of the Secret that is generated for a host.
+fn generated_name(volume: &Volume, host: &str) -> String {
+    format!("{}-host-{}", volume.name_any(), host_id(volume, host))
+}
+
+/// The annotation of the VolumeAttachment that records any other Secret of a host, because a detach deletes the ticket.
+fn annotation(volume: &Volume, host: &str) -> String {
+    format!("{GROUP}/host-secret-{}", host_id(volume, host))
+}
+
+/// Returns the host's previous Secret if it still exists, and otherwise its generated one, which is created if necessary.
+async fn default_secret(client: &Client, volume: &Volume, host: &str, previous: Option<&String>) -> Result<String> {
+    if let Some(name) = previous {
+        if api::<Secret>(client).get_opt(name).await.map_err(api_error)?.is_some() {
+            return Ok(name.clone());
+        }
+        eprintln!("warning: Secret {name} no longer exists, so host {host} needs other keys to connect");
+    }
+    let name = generated_name(volume, host);
+    host_secret::generate(client, &name, volume).await?;
+    Ok(name)
+}
+
+/// Requests the volume on `node` for these hosts, and warns about every host whose access changes.
+pub async fn put(client: &Client, volume: &Volume, node: &str, args: &HostArgs) -> Result<()> {
+    let (name, count) = (volume.name_any(), args.host_nqn.len());
+    ensure!(
+        count <= TICKETS_MAX || args.no_auth || args.host_secret.is_some(),
+        "--host-nqn: {count} hosts were given, but at most {TICKETS_MAX} can have their own keys; use --host-secret"
+    );
+    if let Some(secret) = &args.host_secret {
+        host_secret::find(client, secret).await?;
+    }
+    let old = get(client, &name).await?;
+    let before = allowed(&volume.spec, &old, node);
+    let (mut secrets, mut annotations) = (Secrets::new(), Map::new());
+    for host in &args.host_nqn {
+        let key = annotation(volume, host);
+        let previous = before.get(host).and_then(Option::as_ref).or(old.annotations().get(&key));
+        let secret = match (volume.spec.host_secrets.get(host), &args.host_secret) {
+            (Some(secret), given) => {
+                if args.no_auth || given.as_ref().is_some_and(|given| given != secret) {
+                    eprintln!("warning: host {host} must use Secret {secret}, which the volume's hostSecrets names");
+                }
+                Some(secret.clone())
+            }
+            (None, Some(given)) => Some(given.clone()),
+            (None, None) if args.no_auth => None,
+            (None, None) => Some(default_secret(client, volume, host, previous).await?),
+        };
+        if let Some(secret) = &secret {
+            annotations.insert(key, json!((*secret != generated_name(volume, host)).then_some(secret)));
+        }
+        secrets.insert(host.clone(), secret);
+    }
+
+    let attachments = api::<VolumeAttachment>(client);
+    if old.uid().is_none() {
+        let spec = VolumeAttachmentSpec { volume: name.clone(), ..VolumeAttachmentSpec::default() };
+        match attachments.create(&PostParams::default(), &VolumeAttachment::new(&name, spec)).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            result => drop(result.map_err(api_error)?),
+        }
+    }
+    let patch = json!({"metadata": {"annotations": annotations}, "spec": {"tickets": tickets_patch(node, &secrets)}});
+    let new = attachments.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
+    changes(&before, &allowed(&volume.spec, &new, node)).for_each(|change| eprintln!("warning: {change}"));
+    Ok(())
+}
+
+/// A merge patch that replaces all of this command's tickets. Every field is given, because a merge keeps omitted ones.
+fn tickets_patch(node: &str, secrets: &Secrets) -> Map<String, Value> {
+    let mut groups: BTreeMap<Option<&String>, Vec<&String>> = BTreeMap::new();
+    for (host, secret) in secrets {
+        groups.entry(secret.as_ref()).or_default().push(host);
+    }
+    if groups.is_empty() {
+        groups.insert(None, Vec::new());
+    }
+    let mut tickets = groups.into_iter().map(|(secret, hosts)| {
+        json!({"type": TicketType::Api, "nodeID": node, "parameters": {"allowedHosts": hosts, "hostSecret": secret}})
+    });
+    own_ids().map(|id| (id, tickets.next().unwrap_or_default())).collect()
+}
+
+/// Describes each previously allowed host whose access has changed.
+fn changes<'a>(before: &'a Secrets, after: &'a Secrets) -> impl Iterator<Item = String> + 'a {
+    before.iter().filter_map(|(host, old)| match (old, after.get(host)) {
+        (old, Some(new)) if old == new => None,
+        (_, None) => Some(format!("host {host} is no longer allowed; to keep a host, repeat its --host-nqn")),
+        (_, Some(None)) => Some(format!("host {host} is now allowed without authentication")),
+        (_, Some(Some(new))) => {
+            Some(format!("host {host} stays connected, but needs the keys of Secret {new} to connect again"))
+        }
+    })
+}
+
+/// Points this command's tickets of `attachment` to another node.
+pub async fn move_to(client: &Client, attachment: &VolumeAttachment, node: &str) -> Result<()> {
+    let own = attachment.spec.tickets.keys().filter(|id| is_own(id));
+    let tickets: Map<_, _> = own.map(|id| (id.clone(), json!({"nodeID": node}))).collect();
+    let (name, patch) = (attachment.name_any(), Patch::Merge(json!({"spec": {"tickets": tickets}})));
+    api::<VolumeAttachment>(client).patch(&name, &PatchParams::default(), &patch).await.map(drop).map_err(api_error)
+}
+
+/// Deletes this command's tickets.
+pub async fn withdraw(client: &Client, volume: &str) -> Result<()> {
+    let tickets: Map<_, _> = own_ids().map(|id| (id, Value::Null)).collect();
+    let patch = Patch::Merge(json!({"spec": {"tickets": tickets}}));
+    if_there(api::<VolumeAttachment>(client).patch(volume, &PatchParams::default(), &patch).await).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn secrets(hosts: &[(&str, Option<&str>)]) -> Secrets {
+        hosts.iter().map(|(host, secret)| ((*host).to_owned(), secret.map(str::to_owned))).collect()
+    }
+
+    #[test]
+    fn the_volume_overrides_tickets_and_a_ticket_without_a_secret_drops_no_keys() {
+        let spec = VolumeSpec {
+            allowed_hosts: vec!["a".into(), "open".into()],
+            host_secrets: [("b".into(), "of-volume".into()), ("not-allowed".into(), "unused".into())].into(),
+            ..VolumeSpec::with_size(1)
+        };
+        let ticket = |node, parameters| json!({"type": "api", "nodeID": node, "parameters": parameters});
+        let tickets = json!({"volume": "v", "tickets": {
+            "cli": ticket("n1", json!({"allowedHosts": ["a", "b"], "hostSecret": "of-ticket"})),
+            "later": ticket("n1", json!({"allowedHosts": ["a"]})),
+            "waiting": ticket("n2", json!({"allowedHosts": ["elsewhere"]})),
+        }});
+        let attachment = VolumeAttachment::new("v", serde_json::from_value(tickets).unwrap());
+        let expected = secrets(&[("a", Some("of-ticket")), ("b", Some("of-volume")), ("open", None)]);
+        assert_eq!(allowed(&spec, &attachment, "n1"), expected);
+    }
+
+    #[test]
+    fn every_change_of_an_allowed_host_is_reported() {
+        let (s, t) = (Some("s"), Some("t"));
+        let before = secrets(&[("dropped", s), ("opened", s), ("replaced", s), ("same", s), ("secured", None)]);
+        let after = secrets(&[("new", s), ("opened", None), ("replaced", t), ("same", s), ("secured", s)]);
+        let reported: Vec<String> =
+            changes(&before, &after).map(|change| change.split(' ').nth(1).unwrap().to_owned()).collect();
+        assert_eq!(reported, ["dropped", "opened", "replaced", "secured"]);
+    }
+}
