@@ -13,6 +13,8 @@ spec:
   policyTypes: [Ingress, Egress]
   egress:
     - ports: [{ port: 443 }, { port: 6443 }, { port: 8443 }, ]
+    - ports: [{ port: 7452 }]
+      to: [{ podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } } }]
 ---
 # Source: addax/templates/network-policies.yaml
 apiVersion: networking.k8s.io/v1
@@ -24,17 +26,34 @@ metadata:
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-manager } }
   policyTypes: [Ingress, Egress]
-  ingress:
-    # No selector can name the API server.
-    - ports: [{ port: webhook }]
-    - { ports: [{ port: metrics }], from: [{"namespaceSelector":{"matchLabels":{"kubernetes.io/metadata.name":"monitoring"}}}] }
+  ingress: [{ ports: [{ port: metrics }], from: [{"namespaceSelector":{"matchLabels":{"kubernetes.io/metadata.name":"monitoring"}}}] }]
   egress: [{ ports: [{ port: 7450 }] }]
+---
+# Source: addax/templates/network-policies.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: addax-cluster-controller
+  namespace: addax-system
+  labels: { app.kubernetes.io/part-of: addax }
+spec:
+  podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
+  # No selector can match the API server or the pods on the host network.
+  ingress: [{ ports: [{ port: credentials }, { port: webhook }] }]
 ---
 # Source: addax/templates/agent.yaml
 apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: addax-agent
+  namespace: addax-system
+  labels: { app.kubernetes.io/part-of: addax }
+---
+# Source: addax/templates/cluster-controller.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: addax-cluster-controller
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 ---
@@ -62,16 +81,17 @@ metadata:
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 ---
-# Source: addax/templates/steward.yaml
+# Source: addax/templates/cluster-controller.yaml
+# The cluster controller fills it, so that no key is in a manifest or in a Helm release.
 apiVersion: v1
-kind: ServiceAccount
+kind: Secret
 metadata:
-  name: addax-steward
+  name: addax-ca
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 ---
-# Source: addax/templates/manager.yaml
-# Managers fill it. It is here so that it goes with the release.
+# Source: addax/templates/cluster-controller.yaml
+# The cluster controller fills it, so that no key is in a manifest or in a Helm release.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -79,12 +99,12 @@ metadata:
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 ---
-# Source: addax/templates/steward.yaml
-# The steward fills it, so that no key is in a manifest or in Helm's records.
+# Source: addax/templates/cluster-controller.yaml
+# The cluster controller fills it, so that no key is in a manifest or in a Helm release.
 apiVersion: v1
-kind: Secret
+kind: ConfigMap
 metadata:
-  name: addax-node
+  name: addax-ca
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 ---
@@ -98,6 +118,23 @@ provisioner: csi.addax.io
 allowVolumeExpansion: true
 reclaimPolicy: Delete
 parameters: { }
+---
+# Source: addax/templates/cluster-controller.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: addax-cluster-controller }
+rules:
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  # It sets the caBundle of these three objects.
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
+    resourceNames: [addax-webhook]
+    verbs: [get, list, watch, update]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [recurringjobs.addax.io]
+    verbs: [get, list, watch, update]
 ---
 # Source: addax/templates/csi-controller.yaml
 # What the sidecars need. Secrets of other namespaces are read by kubelets alone.
@@ -126,21 +163,13 @@ kind: ClusterRole
 metadata: { name: addax-manager }
 rules:
   - { apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list, watch] }
-  # To put the webhooks' authority in.
-  - apiGroups: [admissionregistration.k8s.io]
-    resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
-    resourceNames: [addax-webhook]
-    verbs: [get, list, watch, update]
-  - apiGroups: [apiextensions.k8s.io]
-    resources: [customresourcedefinitions]
-    resourceNames: [recurringjobs.addax.io]
-    verbs: [get, list, watch, update]
 ---
-# Source: addax/templates/steward.yaml
+# Source: addax/templates/cluster-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata: { name: addax-steward }
-rules: [{ apiGroups: [""], resources: [nodes], verbs: [get] }]
+kind: ClusterRoleBinding
+metadata: { name: addax-cluster-controller }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: addax-cluster-controller }
+subjects: [{ kind: ServiceAccount, name: addax-cluster-controller, namespace: addax-system }]
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -156,13 +185,6 @@ metadata: { name: addax-manager }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: addax-manager }
 subjects: [{ kind: ServiceAccount, name: addax-manager, namespace: addax-system }]
 ---
-# Source: addax/templates/steward.yaml
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata: { name: addax-steward }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: addax-steward }
-subjects: [{ kind: ServiceAccount, name: addax-steward, namespace: addax-system }]
----
 # Source: addax/templates/agent.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -174,6 +196,28 @@ rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
+  # It formats a path or runs a binary only if the API declares it.
+  - { apiGroups: [addax.io], resources: [engineimages, nodes], verbs: [get] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [addax-ca], verbs: [get, list, watch] }
+---
+# Source: addax/templates/cluster-controller.yaml
+# The policy of the same name narrows these rules.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: addax-cluster-controller
+  namespace: addax-system
+  labels: { app.kubernetes.io/part-of: addax }
+rules:
+  # Host keys have arbitrary names. Some API servers require the right to delete an object in order to change its owner.
+  - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, update, patch, delete] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [addax-ca], verbs: [get, create, patch] }
+  # It checks which keys a node needs, and the webhooks look up related objects.
+  - { apiGroups: [addax.io], resources: ["*"], verbs: [get] }
+  - { apiGroups: [""], resources: [podtemplates], resourceNames: [addax-guard], verbs: [get, list, watch] }
+  - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
+  - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
+  - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -188,8 +232,8 @@ rules:
   - { apiGroups: [addax.io], resources: [nodes], verbs: [get, list] }
   - { apiGroups: [addax.io], resources: [engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
-  # By which node plugins register.
-  - { apiGroups: [""], resources: [secrets], verbs: [get] }
+  # The registrations of the node plugins.
+  - { apiGroups: [""], resources: [configmaps], verbs: [get] }
   # The sidecars' elections.
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
 ---
@@ -203,8 +247,8 @@ metadata:
 rules:
   - { apiGroups: [addax.io], resources: [volumes], verbs: [get, list, watch, patch] }
   - { apiGroups: [addax.io], resources: [nodes, volumeattachments], verbs: [get] }
-  # Its registration, with its keys. Some API servers let only those name an owner who may delete.
-  - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, patch, delete] }
+  # It reads the CA bundle and writes its registration. Some API servers require the right to delete in order to change an owner.
+  - { apiGroups: [""], resources: [configmaps], verbs: [get, create, patch, delete] }
 ---
 # Source: addax/templates/manager.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -222,26 +266,8 @@ rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete] }
-  # Settings, and the parts of support bundles, which have an owner.
+  # It reads the settings and the CA bundle, and writes the parts of support bundles.
   - { apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, patch, delete] }
-  # Keys of hosts, which have any names; and the webhooks' certificate.
-  - { apiGroups: [""], resources: [secrets], verbs: [list, watch, create] }
-  - { apiGroups: [""], resources: [secrets], resourceNames: [addax-webhook], verbs: [get, update] }
----
-# Source: addax/templates/steward.yaml
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: addax-steward
-  namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
-rules:
-  - { apiGroups: [""], resources: [secrets], resourceNames: [addax-node], verbs: [get, list, watch, update] }
-  - { apiGroups: [""], resources: [podtemplates], resourceNames: [addax-guard], verbs: [get, list, watch] }
-  # Only guards: see the policy below.
-  - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
-  - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
-  - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
 ---
 # Source: addax/templates/agent.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -252,6 +278,16 @@ metadata:
   labels: { app.kubernetes.io/part-of: addax }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-agent }
 subjects: [{ kind: ServiceAccount, name: addax-agent, namespace: addax-system }]
+---
+# Source: addax/templates/cluster-controller.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: addax-cluster-controller
+  namespace: addax-system
+  labels: { app.kubernetes.io/part-of: addax }
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-cluster-controller }
+subjects: [{ kind: ServiceAccount, name: addax-cluster-controller, namespace: addax-system }]
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -283,24 +319,14 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-manager }
 subjects: [{ kind: ServiceAccount, name: addax-manager, namespace: addax-system }]
 ---
-# Source: addax/templates/steward.yaml
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: addax-steward
-  namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-steward }
-subjects: [{ kind: ServiceAccount, name: addax-steward, namespace: addax-system }]
----
-# Source: addax/templates/manager.yaml
-# The managers' webhooks (`addax manager --webhook IP:9443`). Managers put `caBundle` in and keep it up to date.
+# Source: addax/templates/cluster-controller.yaml
+# The cluster controller serves these webhooks, and keeps their `caBundle` up to date.
 # They are a convenience: when none answers, or these objects are deleted, all that the schemas allow is admitted.
 apiVersion: v1
 kind: Service
 metadata: { name: addax-webhook, namespace: addax-system }
 spec:
-  selector: { app.kubernetes.io/name: addax-manager }
+  selector: { app.kubernetes.io/name: addax-cluster-controller }
   ports: [{ name: https, port: 443, targetPort: 9443 }]
 ---
 # Source: addax/templates/monitoring.yaml
@@ -350,8 +376,8 @@ spec:
             - --address=$(HOST_IP):7450
             - --data-port=4420
             - --dir=/var/lib/addax
-            - --tls-dir=/etc/addax/tls
-            - --tls-name=addax-node
+            - --token-file=/etc/addax/token/token
+            - --tls-dir=/var/lib/addax/tls
             - --memory-mib=64
           env:
             - { name: ADDAX_LOG, value: "info" }
@@ -366,16 +392,12 @@ spec:
           # No probe of liveness: its failure would kill a data plane that serves.
           readinessProbe: { tcpSocket: { port: 7450 } }
           volumeMounts:
-            - { name: tls, mountPath: /etc/addax/tls, readOnly: true }
+            - { name: token, mountPath: /etc/addax/token, readOnly: true }
             - { name: state, mountPath: "/var/lib/addax" }
             - { name: dev, mountPath: /dev }
             - { name: kubelet, mountPath: "/var/lib/kubelet", mountPropagation: HostToContainer }
       volumes:
-        - name: tls
-          secret:
-            secretName: addax-node
-            defaultMode: 288 # 0440
-            items: [{ key: ca.crt, path: ca.crt }, { key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }]
+        - { name: token, projected: { sources: [{ serviceAccountToken: { audience: addax.io, path: token } }] } }
         - { name: state, hostPath: { path: "/var/lib/addax", type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
         # Where the file systems are that it trims.
@@ -411,6 +433,7 @@ spec:
             - --endpoint=unix:///csi/csi.sock
             - --node-id=$(NODE_NAME)
             - --state-dir=/var/lib/addax/csi
+            - --token-file=/etc/addax/token/token
             - --frontend=auto
           env:
             - { name: ADDAX_LOG, value: "info" }
@@ -432,6 +455,7 @@ spec:
             failureThreshold: 6
           volumeMounts:
             - { name: socket, mountPath: /csi }
+            - { name: token, mountPath: /etc/addax/token, readOnly: true }
             - { name: kubelet, mountPath: "/var/lib/kubelet", mountPropagation: Bidirectional }
             - { name: state, mountPath: "/var/lib/addax" }
             - { name: dev, mountPath: /dev }
@@ -461,6 +485,7 @@ spec:
           securityContext: *bare-root
           volumeMounts: [{ name: socket, mountPath: /csi }]
       volumes:
+        - { name: token, projected: { sources: [{ serviceAccountToken: { audience: addax.io, path: token } }] } }
         - { name: socket, hostPath: { path: "/var/lib/kubelet/plugins/csi.addax.io", type: DirectoryOrCreate } }
         - { name: registration, hostPath: { path: "/var/lib/kubelet/plugins_registry", type: Directory } }
         - { name: kubelet, hostPath: { path: "/var/lib/kubelet", type: Directory } }
@@ -489,7 +514,6 @@ spec:
       tolerations: [{"operator":"Exists"}]
       priorityClassName: "system-node-critical"
       imagePullSecrets: []
-      # To read its key.
       securityContext: { fsGroup: 65532 }
       containers:
         - name: manager
@@ -501,10 +525,9 @@ spec:
             - --address=$(HOST_IP):7450
             - --data-port=4420
             - --dir=/var/lib/addax
-            - --tls-dir=/etc/addax/tls
-            - --tls-name=addax-node
+            - --token-file=/etc/addax/token/token
             - --metrics=$(POD_IP):9808
-            - --webhook=$(POD_IP):9443
+            - --tls-dir=/etc/addax/tls
             - --disk-size=20GiB
           env:
             - { name: ADDAX_LOG, value: "info" }
@@ -512,7 +535,7 @@ spec:
             - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-          ports: [{ name: metrics, containerPort: 9808 }, { name: webhook, containerPort: 9443 }]
+          ports: [{ name: metrics, containerPort: 9808 }]
           # It speaks to the API server and to agents; --dir only tells it where the first disk is to be.
           securityContext:
             runAsNonRoot: true
@@ -523,14 +546,57 @@ spec:
             capabilities: { drop: [ALL] }
             seccompProfile: { type: RuntimeDefault }
           resources: {"requests":{"cpu":"50m","memory":"128Mi"}}
-          readinessProbe: { tcpSocket: { port: webhook } }
-          volumeMounts: [{ name: tls, mountPath: /etc/addax/tls, readOnly: true }]
+          readinessProbe: { tcpSocket: { port: metrics } }
+          volumeMounts:
+            - { name: token, mountPath: /etc/addax/token, readOnly: true }
+            - { name: tls, mountPath: /etc/addax/tls }
       volumes:
-        - name: tls
-          secret:
-            secretName: addax-node
-            defaultMode: 288 # 0440
-            items: [{ key: ca.crt, path: ca.crt }, { key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }]
+        - { name: token, projected: { sources: [{ serviceAccountToken: { audience: addax.io, path: token } }] } }
+        # The certificate is kept on disk, so that the manager restarts after a reboot without the cluster controller.
+        - { name: tls, emptyDir: {} }
+---
+# Source: addax/templates/cluster-controller.yaml
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: addax-cluster-controller
+  namespace: addax-system
+  labels: { app.kubernetes.io/part-of: addax }
+spec:
+  selector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
+  # An old pod would overwrite the address that the new one has published.
+  strategy: { type: Recreate }
+  template:
+    metadata: { labels: { app.kubernetes.io/name: addax-cluster-controller, app.kubernetes.io/part-of: addax } }
+    spec:
+      serviceAccountName: addax-cluster-controller
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations: [{"effect":"NoSchedule","key":"node-role.kubernetes.io/control-plane","operator":"Exists"},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","operator":"Exists","tolerationSeconds":30}]
+      affinity: {"nodeAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"preference":{"matchExpressions":[{"key":"node-role.kubernetes.io/control-plane","operator":"Exists"}]},"weight":100}]}}
+      priorityClassName: "system-cluster-critical"
+      imagePullSecrets: []
+      containers:
+        - name: cluster-controller
+          image: "localhost/addax:0.1.0"
+          imagePullPolicy: IfNotPresent
+          args: [cluster-controller, "--listen=$(POD_IP):7452", "--webhook=$(POD_IP):9443"]
+          env:
+            - { name: ADDAX_LOG, value: "info" }
+            - { name: ADDAX_LOG_FORMAT, value: text }
+            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
+            - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+          ports: [{ name: credentials, containerPort: 7452 }, { name: webhook, containerPort: 9443 }]
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65532
+            runAsGroup: 65532
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
+          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
+          readinessProbe: { tcpSocket: { port: webhook } }
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: apps/v1
@@ -547,7 +613,8 @@ spec:
     spec:
       serviceAccountName: addax-csi-controller
       nodeSelector: {"kubernetes.io/os":"linux"}
-      tolerations: []
+      tolerations: [{"effect":"NoSchedule","key":"node-role.kubernetes.io/control-plane","operator":"Exists"},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","operator":"Exists","tolerationSeconds":30}]
+      affinity: {"nodeAffinity":{"preferredDuringSchedulingIgnoredDuringExecution":[{"preference":{"matchExpressions":[{"key":"node-role.kubernetes.io/control-plane","operator":"Exists"}]},"weight":100}]}}
       priorityClassName: "system-cluster-critical"
       imagePullSecrets: []
       topologySpreadConstraints:
@@ -579,7 +646,8 @@ spec:
           # Another container answers, whose image may still be on its way.
           startupProbe: { httpGet: { path: /healthz, port: 9809 }, timeoutSeconds: 15, failureThreshold: 60 }
           livenessProbe: { httpGet: { path: /healthz, port: 9809 }, periodSeconds: 20, timeoutSeconds: 15, failureThreshold: 6 }
-          volumeMounts: [{ name: socket, mountPath: /csi }]
+          volumeMounts:
+            - { name: socket, mountPath: /csi }
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
           imagePullPolicy: IfNotPresent
@@ -653,46 +721,7 @@ spec:
       volumes:
         - { name: socket, emptyDir: {} }
 ---
-# Source: addax/templates/steward.yaml
-apiVersion: apps/v1
-kind: Deployment
-metadata:
-  name: addax-steward
-  namespace: addax-system
-  labels: { app.kubernetes.io/part-of: addax }
-spec:
-  selector: { matchLabels: { app.kubernetes.io/name: addax-steward } }
-  template:
-    metadata: { labels: { app.kubernetes.io/name: addax-steward, app.kubernetes.io/part-of: addax } }
-    spec:
-      serviceAccountName: addax-steward
-      nodeSelector: {"kubernetes.io/os":"linux"}
-      tolerations: []
-      priorityClassName: "system-cluster-critical"
-      imagePullSecrets: []
-      containers:
-        - name: steward
-          image: "localhost/addax:0.1.0"
-          imagePullPolicy: IfNotPresent
-          args: [steward]
-          env:
-            - { name: ADDAX_LOG, value: "info" }
-            - { name: ADDAX_LOG_FORMAT, value: text }
-            - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
-            - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
-            - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-          # It speaks to the API server alone.
-          securityContext:
-            runAsNonRoot: true
-            runAsUser: 65532
-            runAsGroup: 65532
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
-            seccompProfile: { type: RuntimeDefault }
-          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
----
-# Source: addax/templates/manager.yaml
+# Source: addax/templates/cluster-controller.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata: { name: addax-webhook }
@@ -713,7 +742,7 @@ webhooks:
     sideEffects: None
     admissionReviewVersions: [v1]
 ---
-# Source: addax/templates/manager.yaml
+# Source: addax/templates/cluster-controller.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata: { name: addax-webhook }
@@ -753,7 +782,7 @@ spec:
   seLinuxMount: true
   volumeLifecycleModes: [Persistent]
 ---
-# Source: addax/templates/steward.yaml
+# Source: addax/templates/cluster-controller.yaml
 # A guard: the pod that a drain may not evict while its node is needed.
 apiVersion: v1
 kind: PodTemplate
@@ -783,31 +812,185 @@ template:
           capabilities: { drop: [ALL] }
           seccompProfile: { type: RuntimeDefault }
 ---
-# Source: addax/templates/steward.yaml
-# Whoever may make any pod in this namespace is root on every node.
+# Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
-metadata: { name: addax-steward }
+metadata: { name: addax-node }
 spec:
-  matchConstraints:
-    resourceRules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE, DELETE], resources: [pods] }]
   matchConditions:
-    - { name: by-the-steward, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-steward'" }
-  validations:
-    - message: the steward makes and deletes guards alone
-      expression: "(object == null ? oldObject : object).metadata.name.startsWith('addax-guard-')"
-    - message: a guard runs its image and has nothing of its node
+    - name: node-account
+      expression: "request.userInfo.username.matches('^system:serviceaccount:addax-system:addax-(manager|agent|csi-node|host-.+)$')"
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, pods] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [engineimages, nodes] }
+      - { apiGroups: [coordination.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [leases] }
+      - { apiGroups: [policy], apiVersions: ["*"], operations: ["*"], resources: [poddisruptionbudgets] }
+      - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [volumeattachments] }
+  variables:
+    - { name: resource, expression: "request.resource.group + '/' + request.resource.resource" }
+    - { name: name, expression: "(object == null ? oldObject : object).metadata.name" }
+    # A changed owner reference would make the garbage collector delete the object.
+    - name: keepsMetadata
+      expression: "['labels', 'ownerReferences'].all(field, object.metadata[?field] == oldObject.metadata[?field])"
+    - name: account
+      expression: request.userInfo.username.substring(size('system:serviceaccount:addax-system:addax-'))
+    - name: node
       expression: >-
-        object == null || !has(object.spec.volumes) && !has(object.spec.initContainers) && !object.spec.?hostPID.orValue(false) &&
-        !object.spec.?hostIPC.orValue(false) && !object.spec.?hostNetwork.orValue(false) && object.spec.containers.all(c,
-        c.image == 'registry.k8s.io/pause:3.10.2' && c.securityContext.runAsNonRoot && !c.securityContext.allowPrivilegeEscalation &&
-        !has(c.command) && !has(c.env) && !has(c.envFrom))
+        variables.account.startsWith('host-') ? variables.account.substring(size('host-')) :
+        request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([''])[0]
+  validations:
+    - message: a node may write only its own Lease
+      expression: variables.resource != 'coordination.k8s.io/leases' || variables.name == variables.node
+    - message: a node may write only its CSI registration and the ConfigMaps of support bundles
+      expression: >-
+        variables.resource != '/configmaps' ||
+        (variables.account == 'csi-node' ? variables.name == 'addax-csi-' + variables.node : variables.name.startsWith('support.'))
+    - message: a node may write only the PodDisruptionBudgets of guard pods
+      expression: variables.resource != 'policy/poddisruptionbudgets' || variables.name.startsWith('addax-agent-')
+    # The agent of another node would format the path, which could be its system disk.
+    - message: a node may not register another node, or add or redefine a disk of another node
+      expression: >-
+        variables.resource != 'addax.io/nodes' || variables.name == variables.node || oldObject != null &&
+        object.spec.?disks.orValue({}).all(name, name in oldObject.spec.?disks.orValue({}) &&
+          [object.spec.disks[name]].all(new, [oldObject.spec.disks[name]].all(old,
+            new.?type == old.?type && new.?path == old.?path && new.?nvme == old.?nvme && new.?size == old.?size &&
+            new.?device == old.?device && (!new.?create.orValue(false) || old.?create.orValue(false)) &&
+            (new.?erase.orValue('') == '' || new.?erase == old.?erase))))
+    # Every agent would run the binary as root.
+    - message: a node may not change the spec of an EngineImage
+      expression: variables.resource != 'addax.io/engineimages' || oldObject != null && object.spec == oldObject.spec
+    # RBAC allows the remaining three only if the node-down settings are enabled.
+    - message: a node may delete only pods that have a persistent volume and that a StatefulSet or ReplicaSet recreates
+      expression: >-
+        variables.resource != '/pods' || object == null &&
+        oldObject.spec.?volumes.orValue([]).exists(volume, has(volume.persistentVolumeClaim) || has(volume.ephemeral)) &&
+        oldObject.metadata.?ownerReferences.orValue([]).exists(owner, owner.kind in ['StatefulSet', 'ReplicaSet'])
+    - message: a node may delete only the VolumeAttachments of csi.addax.io
+      expression: variables.resource != 'storage.k8s.io/volumeattachments' || oldObject.spec.attacher == 'csi.addax.io'
+    - message: a node may change only the out-of-service taint of a Kubernetes Node
+      expression: >-
+        variables.resource != '/nodes' || variables.keepsMetadata && object.metadata.?annotations == oldObject.metadata.?annotations &&
+        [object.spec, oldObject.spec].all(spec, spec.all(field, field == 'taints' || object.spec[?field] == oldObject.spec[?field])) &&
+        object.spec.?taints.orValue([]).filter(taint, taint.key != 'node.kubernetes.io/out-of-service') ==
+        oldObject.spec.?taints.orValue([]).filter(taint, taint.key != 'node.kubernetes.io/out-of-service')
 ---
-# Source: addax/templates/steward.yaml
+# Source: addax/templates/admission-policies.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: { name: addax-cluster-controller }
+spec:
+  matchConditions:
+    - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-cluster-controller'" }
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [pods, secrets] }
+      - apiGroups: [admissionregistration.k8s.io, apiextensions.k8s.io]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources: [customresourcedefinitions, mutatingwebhookconfigurations, validatingwebhookconfigurations]
+  variables:
+    - { name: resource, expression: "request.resource.group + '/' + request.resource.resource" }
+    - { name: name, expression: "(object == null ? oldObject : object).metadata.name" }
+    # A changed owner reference would make the garbage collector delete the object.
+    - name: keepsMetadata
+      expression: "['labels', 'ownerReferences'].all(field, object.metadata[?field] == oldObject.metadata[?field])"
+  validations:
+    # Kubernetes would fill a Secret of another type with the token of any service account in the namespace.
+    - message: the cluster controller may write only its own Secrets, with type Opaque
+      expression: >-
+        variables.resource != '/secrets' || (object == null || object.type == 'Opaque') &&
+        (variables.name in ['addax-ca', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
+    # An arbitrary pod in this namespace would be root on any node.
+    - message: the cluster controller may create and delete only unprivileged guard pods
+      expression: >-
+        variables.resource != '/pods' || variables.name.startsWith('addax-guard-') && (object == null ||
+        object.spec.?serviceAccountName.orValue('default') == 'default' &&
+        ['volumes', 'initContainers', 'hostPID', 'hostIPC', 'hostNetwork'].all(field, !(field in object.spec)) &&
+        object.spec.containers.all(container, container.image == 'registry.k8s.io/pause:3.10.2' &&
+          container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
+          ['command', 'args', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
+            !(field in container))))
+    # A redirected webhook would see and change objects of the whole cluster.
+    - message: the cluster controller may change only the caBundle of a webhook configuration
+      expression: >-
+        !variables.resource.endsWith('webhookconfigurations') || variables.keepsMetadata &&
+        object.?webhooks.orValue([]).map(hook, hook.name) == oldObject.?webhooks.orValue([]).map(hook, hook.name) &&
+        object.webhooks.all(new, oldObject.webhooks.exists(old,
+          [new, old].all(hook, hook.all(field, field == 'clientConfig' || new[?field] == old[?field])) &&
+          new.clientConfig.?service == old.clientConfig.?service && new.clientConfig.?url == old.clientConfig.?url))
+    - message: the cluster controller may change only the caBundle of a CustomResourceDefinition
+      expression: >-
+        !variables.resource.endsWith('customresourcedefinitions') || variables.keepsMetadata &&
+        [object.spec, oldObject.spec].all(spec, spec.all(field, field == 'conversion' || object.spec[?field] == oldObject.spec[?field])) &&
+        ['service', 'url'].all(field,
+          object.spec.conversion.?webhook.?clientConfig[?field] == oldObject.spec.conversion.?webhook.?clientConfig[?field])
+---
+# Source: addax/templates/admission-policies.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: { name: addax-csi-controller }
+spec:
+  matchConditions:
+    - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-csi-controller'" }
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes] }
+      - apiGroups: [storage.k8s.io, snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources:
+          - volumeattachments
+          - volumeattachments/status
+          - volumegroupsnapshotcontents
+          - volumegroupsnapshotcontents/status
+          - volumesnapshotcontents
+          - volumesnapshotcontents/status
+          - volumesnapshots
+  variables:
+    - { name: resource, expression: "request.resource.group + '/' + request.resource.resource" }
+    - { name: name, expression: "(object == null ? oldObject : object).metadata.name" }
+    # A changed owner reference would make the garbage collector delete the object.
+    - name: keepsMetadata
+      expression: "['labels', 'ownerReferences'].all(field, object.metadata[?field] == oldObject.metadata[?field])"
+    - { name: specs, expression: "[object, oldObject].filter(version, version != null).map(version, version.spec)" }
+  validations:
+    # A hostPath volume would give a pod the file system of its node.
+    - message: the CSI controller may write only the PersistentVolumes of csi.addax.io
+      expression: variables.resource != '/persistentvolumes' || variables.specs.all(spec, spec.?csi.?driver.orValue('') == 'csi.addax.io')
+    # A kubelet may read every Secret that a PersistentVolume of one of its pods refers to.
+    - message: >-
+        a PersistentVolume may refer only to Secrets in the namespace of its claim; add other namespaces to the chart's
+        csi.secretNamespaces
+      expression: >-
+        variables.resource != '/persistentvolumes' || object == null || !has(object.spec.csi) ||
+        object.spec.csi.all(field, !field.endsWith('SecretRef') ||
+          object.spec.csi[field]['namespace'] in [] ||
+          object.spec.csi[field]['namespace'] == object.spec.?claimRef[?'namespace'].orValue('') ||
+          oldObject != null && object.spec.csi[?field] == oldObject.spec.csi[?field] && object.spec.?claimRef == oldObject.spec.?claimRef)
+    - message: the CSI controller may change only the annotations and finalizers of a claim or a VolumeSnapshot
+      expression: >-
+        !(variables.resource in ['/persistentvolumeclaims', 'snapshot.storage.k8s.io/volumesnapshots']) ||
+        variables.keepsMetadata && object.spec == oldObject.spec
+    - message: the CSI controller may change only the attachments and snapshot contents of csi.addax.io
+      expression: >-
+        !variables.resource.matches('(attachments|contents)$') ||
+        variables.specs.all(spec, spec.?attacher.or(spec.?driver).orValue('') == 'csi.addax.io')
+---
+# Source: addax/templates/admission-policies.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
-metadata: { name: addax-steward }
-spec:
-  policyName: addax-steward
-  validationActions: [Deny]
-  matchResources: { namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: addax-system } } }
+metadata: { name: addax-node }
+spec: { policyName: addax-node, validationActions: [Deny] }
+---
+# Source: addax/templates/admission-policies.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: { name: addax-cluster-controller }
+spec: { policyName: addax-cluster-controller, validationActions: [Deny] }
+---
+# Source: addax/templates/admission-policies.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: { name: addax-csi-controller }
+spec: { policyName: addax-csi-controller, validationActions: [Deny] }

@@ -11,7 +11,7 @@ firstDiskSize: 20GiB
 settings: {}
 log: { filter: info, format: text, otlpEndpoint: "" }
 ports: { agent: 7450, data: 4420, nodeHealth: 7451 }
-tls: { existingSecret: "" }
+hosts: []
 
 nodes:
   selector: { kubernetes.io/os: linux }
@@ -20,7 +20,13 @@ nodes:
 
 controllers:
   selector: { kubernetes.io/os: linux }
-  tolerations: []
+  tolerations:
+    - { key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule }
+    - { key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30 }
+  affinity:
+    nodeAffinity:
+      preferredDuringSchedulingIgnoredDuringExecution:
+        - { weight: 100, preference: { matchExpressions: [{ key: node-role.kubernetes.io/control-plane, operator: Exists }] } }
   priorityClassName: system-cluster-critical
 
 agent:
@@ -42,6 +48,7 @@ csi:
   snapshotMetadata: { tlsSecret: "", caCert: "" }
   frontend: auto
   hostKeys: true
+  secretNamespaces: []
   maxVolumes: 0
   ephemeralMaxSize: ""
   resources: { requests: { cpu: 10m, memory: 32Mi } }
@@ -74,3 +81,4 @@ monitoring:
   alerts: false
   dashboard: false
   labels: {}
+  tlsSecret: ""

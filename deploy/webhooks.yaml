@@ -1,10 +1,10 @@
-# The managers' webhooks (`addax manager --webhook IP:9443`). Managers put `caBundle` in and keep it up to date.
+# The cluster controller serves these webhooks, and keeps their `caBundle` up to date.
 # They are a convenience: when none answers, or these objects are deleted, all that the schemas allow is admitted.
 apiVersion: v1
 kind: Service
 metadata: { name: addax-webhook, namespace: addax-system }
 spec:
-  selector: { app.kubernetes.io/name: addax-manager }
+  selector: { app.kubernetes.io/name: addax-cluster-controller }
   ports: [{ name: https, port: 443, targetPort: 9443 }]
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files with protox (no protoc needed).
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=addax");
-    let files = protox::compile(["addax/engine/v1/engine.proto"], ["."])?;
+    let files = protox::compile(["addax/engine/v1/engine.proto", "addax/credentials/v1/credentials.proto"], ["."])?;
     // Counters are passed on as JSON, from the data plane to `addax top`; limits are kept so by the agent.
     let with_serde = |builder: tonic_prost_build::Builder, message| {
         builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]")

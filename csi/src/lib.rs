@@ -3,7 +3,7 @@
 //!
 //! *Invariants.* Every call can be repeated, also after the plugin was killed anywhere in it: each looks at what is there and does
 //! what is missing. A call that changes something runs to its end though its caller hangs up, and no other one on the same volume
-//! runs in that process meanwhile. Between processes the API's versions decide. Keys are never logged, saved or given as arguments.
+//! runs in that process meanwhile. Between processes the API's versions decide. Keys are never logged or given as arguments.
 //!
 //! *When things fail.* An error has the code that the specification names, and says what was waited for or what to do.
 
@@ -14,6 +14,7 @@ pub mod controller;
 mod freeze;
 mod identity;
 mod locks;
+mod mkfs;
 mod names;
 pub mod node;
 mod objects;

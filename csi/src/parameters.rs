@@ -109,7 +109,7 @@ pub const PARAMETERS: &[Parameter] = {
         row("recurringJobGroups", Names, Labels(LABEL_GROUP_PREFIX), "default", "groups of such jobs"),
         row(CLONE_MODE, Words(&["full", "linked"]), Driver, "full", "whether a source is copied, or rested on"),
         row(ENCRYPTED, Switch, Driver, "false", "LUKS2 on the node of the pod"),
-        row(MKFS_OPTIONS, Text, Driver, "none", "more arguments for mkfs, with blanks between"),
+        row(MKFS_OPTIONS, Text, Driver, "none", "[allowed options](#mkfs-options) for mkfs, separated by spaces"),
     ]
 };
 

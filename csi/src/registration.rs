@@ -1,15 +1,11 @@
-//! How a node's plugin makes itself known: by the Secret `addax-csi-<node>`.
+//! The registration of a node plugin: the ConfigMap `addax-csi-NODE`, which lists what the node supports.
 //!
-//! It holds the keys with which the node and its volumes prove themselves to each other, like that of any host, and in an annotation
-//! what the node can do. It belongs to the Node, and goes with it.
-//!
-//! *Invariant.* Keys that are there are never replaced here.
+//! The ConfigMap belongs to the Node and is deleted with it. The Secret of the same name holds the node's host keys.
 
-use addax_agent::keys::Key;
-use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, Frontend};
+use addax_api::access::Frontend;
+use addax_api::kubernetes::csi_object_name;
 use addax_api::{Node, ObjectMeta, Resource, ResourceExt};
-use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::ConfigMap;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::Status;
@@ -17,56 +13,44 @@ use tonic::Status;
 use crate::Result;
 use crate::objects::Objects;
 
-const ABILITIES: &str = "addax.io/csi-abilities";
+/// The entry of the ConfigMap that holds [`Abilities`] as JSON.
+const ENTRY: &str = "capabilities";
 
-/// What a node can do with volumes.
+/// The features that a node supports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Abilities {
-    /// How it reaches them; [`Frontend::None`] when it cannot.
+    /// The frontend through which the node uses volumes, or [`Frontend::None`] if its kernel supports none.
     pub frontend: Frontend,
-    /// Whether its device outlasts the move of an engine.
+    /// Whether a device survives the move of its engine.
     pub multipath: bool,
-    /// Whether it proves itself by keys.
+    /// Whether the node authenticates with DH-HMAC-CHAP.
     pub keys: bool,
-    /// How many it takes at once; 0 for any number.
+    /// Maximum number of attached volumes; 0 means unlimited.
     pub max_volumes: u32,
 }
 
-pub fn secret_name(node: &str) -> String {
-    format!("addax-csi-{node}")
-}
-
-/// Makes the Secret, or brings it up to date.
+/// Creates or updates the ConfigMap.
 pub async fn register(objects: &Objects, node: &str, abilities: Abilities) -> Result<()> {
-    let (name, told) = (secret_name(node), json!(abilities).to_string());
+    let name = csi_object_name(node);
     let owner = objects.find::<Node>(node).await?.and_then(|found| found.owner_ref(&()));
-    let metadata = ObjectMeta {
-        name: Some(name.clone()),
-        annotations: Some([(ABILITIES.to_owned(), told.clone())].into()),
-        owner_references: owner.clone().map(|owner| vec![owner]),
-        ..ObjectMeta::default()
+    let owner_references = owner.clone().map(|owner| vec![owner]);
+    let desired = ConfigMap {
+        metadata: ObjectMeta { name: Some(name.clone()), owner_references, ..ObjectMeta::default() },
+        data: Some([(ENTRY.to_owned(), json!(abilities).to_string())].into()),
+        ..ConfigMap::default()
     };
-    let Some(found) = objects.find::<Secret>(&name).await? else {
-        let new = |entry: &str| {
-            let key = Key::new_dhchap().map_err(|error| Status::internal(error.to_string()))?;
-            Ok::<_, Status>((entry.to_owned(), ByteString(key.text().into())))
-        };
-        let data = Some([new(ENTRY_DHCHAP)?, new(ENTRY_DHCHAP_CTRLR)?].into());
-        return objects.create(&Secret { metadata, data, ..Secret::default() }).await.map(drop);
-    };
-    let is_owned = owner.is_none_or(|owner| found.owner_references().contains(&owner));
-    if !is_owned || found.annotations().get(ABILITIES) != Some(&told) {
-        objects.patch::<Secret>(&name, json!({ "metadata": metadata })).await?;
+    let Some(found) = objects.find::<ConfigMap>(&name).await? else { return objects.create(&desired).await.map(drop) };
+    if found.data != desired.data || owner.is_some_and(|owner| !found.owner_references().contains(&owner)) {
+        objects.patch::<ConfigMap>(&name, json!(desired)).await?;
     }
     Ok(())
 }
 
-/// What a node has said of itself; `NOT_FOUND` when it has not.
+/// The features that `node` has registered, or `NOT_FOUND`.
 pub async fn abilities(objects: &Objects, node: &str) -> Result<Abilities> {
-    let secret = objects.find::<Secret>(&secret_name(node)).await?;
-    let told = secret.and_then(|secret| serde_json::from_str(secret.annotations().get(ABILITIES)?).ok());
-    told.ok_or_else(|| {
-        Status::not_found(format!("no plugin of node {node:?} is known: `addax csi node` must run there"))
+    let found = objects.find::<ConfigMap>(&csi_object_name(node)).await?;
+    found.and_then(|found| serde_json::from_str(found.data?.get(ENTRY)?).ok()).ok_or_else(|| {
+        Status::not_found(format!("node {node:?} has no registered CSI plugin; start `addax csi node` on it"))
     })
 }

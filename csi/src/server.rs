@@ -3,11 +3,10 @@
 //! *When things fail.* The socket that an earlier plugin has left is replaced; any other file is not.
 
 use std::io;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use tokio::net::UnixListener;
-use tokio_stream::wrappers::UnixListenerStream;
 use tonic::service::Routes;
 
 use crate::identity::Identity;
@@ -27,8 +26,10 @@ pub async fn serve(socket: &Path, services: Routes, identity: Identity) -> io::R
     if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
         std::fs::remove_file(socket)?;
     }
-    let connections = UnixListenerStream::new(UnixListener::bind(socket)?);
+    let listener = UnixListener::bind(socket)?;
+    std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600))?;
     tracing::info!(socket = %socket.display(), "serving");
-    let router = tonic::transport::Server::builder().add_routes(services.add_service(IdentityServer::new(identity)));
-    router.serve_with_incoming(connections).await.map_err(io::Error::other)
+    let router = services.add_service(IdentityServer::new(identity)).into_axum_router();
+    addax_listener::http::serve_anonymous(listener, router, || Ok(None)).await;
+    Ok(())
 }

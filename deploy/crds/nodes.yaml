@@ -396,7 +396,7 @@ spec:
                     type: string
                 type: object
               metricsAddress:
-                description: "`ip:port` of the manager's metrics."
+                description: "Address of the manager's metrics: `IP:PORT`, or `https://IP:PORT` if they are served with TLS."
                 type: string
               ownerID:
                 description: The node whose manager acts on this object.

@@ -27,6 +27,9 @@ imagePullSecrets: [{{ range .Values.image.pullSecrets }}{ name: {{ quote . }} },
 {{- define "addax.placement" -}}
 nodeSelector: {{ toJson (last .).selector }}
 tolerations: {{ toJson (last .).tolerations }}
+{{- with (last .).affinity }}
+affinity: {{ toJson . }}
+{{- end }}
 priorityClassName: {{ quote (last .).priorityClassName }}
 {{ include "addax.pullSecrets" (first .) }}
 {{- end }}
@@ -60,17 +63,29 @@ securityContext:
 - --address=$(HOST_IP):{{ .Values.ports.agent }}
 - --data-port={{ .Values.ports.data }}
 - --dir={{ .Values.stateDir }}
-- --tls-dir=/etc/addax/tls
-- --tls-name=addax-node
+- --token-file=/etc/addax/token/token
 {{- end }}
 
-{{/* The entries are named, so that pods wait for them, and do not get the next key. */}}
-{{- define "addax.tlsVolume" -}}
-- name: tls
-  secret:
-    secretName: {{ .Values.tls.existingSecret | default "addax-node" }}
-    defaultMode: 288 # 0440
-    items: [{ key: ca.crt, path: ca.crt }, { key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }]
+{{/* The token for the cluster controller. It names the pod's node, and the API server does not accept it. */}}
+{{- define "addax.tokenVolume" -}}
+- { name: token, projected: { sources: [{ serviceAccountToken: { audience: addax.io, path: token } }] } }
+{{- end }}
+
+{{- define "addax.tokenMount" -}}
+- { name: token, mountPath: /etc/addax/token, readOnly: true }
+{{- end }}
+
+{{/* The RBAC rule for the ConfigMap with the CA bundle and the cluster controller's address. */}}
+{{- define "addax.readCA" -}}
+- { apiGroups: [""], resources: [configmaps], resourceNames: [addax-ca], verbs: [get, list, watch] }
+{{- end }}
+
+{{- define "addax.policyVariables" -}}
+- { name: resource, expression: "request.resource.group + '/' + request.resource.resource" }
+- { name: name, expression: "(object == null ? oldObject : object).metadata.name" }
+# A changed owner reference would make the garbage collector delete the object.
+- name: keepsMetadata
+  expression: "['labels', 'ownerReferences'].all(field, object.metadata[?field] == oldObject.metadata[?field])"
 {{- end }}
 
 {{/* "true" or nothing. Takes the root, a choice, and the API that `auto` asks for. */}}

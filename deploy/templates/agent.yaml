@@ -10,6 +10,9 @@ rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
+  # It formats a path or runs a binary only if the API declares it.
+  - { apiGroups: [addax.io], resources: [engineimages, nodes], verbs: [get] }
+  {{- include "addax.readCA" . | nindent 2 }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -34,6 +37,7 @@ spec:
             - agent
             - --keep
             {{- include "addax.nodeArgs" . | nindent 12 }}
+            - --tls-dir={{ .Values.stateDir }}/tls
             - --memory-mib={{ .Values.agent.memoryMiB }}
             {{- with .Values.agent.cores }}
             - --cores={{ . }}
@@ -53,7 +57,7 @@ spec:
           # No probe of liveness: its failure would kill a data plane that serves.
           readinessProbe: { tcpSocket: { port: {{ .Values.ports.agent }} } }
           volumeMounts:
-            - { name: tls, mountPath: /etc/addax/tls, readOnly: true }
+            {{- include "addax.tokenMount" . | nindent 12 }}
             - { name: state, mountPath: {{ quote .Values.stateDir }} }
             - { name: dev, mountPath: /dev }
             - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: HostToContainer }
@@ -61,7 +65,7 @@ spec:
             - { name: disks-{{ $place }}, mountPath: {{ quote $folder }}, mountPropagation: HostToContainer }
             {{- end }}
       volumes:
-        {{- include "addax.tlsVolume" . | nindent 8 }}
+        {{- include "addax.tokenVolume" . | nindent 8 }}
         - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
         # Where the file systems are that it trims.

@@ -24,9 +24,10 @@ rules:
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
   {{- if $metadata }}
   - { apiGroups: [addax.io], resources: [instancemanagers, replicas], verbs: [get] }
+  {{- include "addax.readCA" . | nindent 2 }}
   {{- end }}
-  # By which node plugins register.
-  - { apiGroups: [""], resources: [secrets], verbs: [get] }
+  # The registrations of the node plugins.
+  - { apiGroups: [""], resources: [configmaps], verbs: [get] }
   # The sidecars' elections.
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
 ---
@@ -88,14 +89,19 @@ spec:
       containers:
         - name: driver
           {{- include "addax.image" (list . "addax") | nindent 10 }}
-          args: [csi, controller, "--endpoint=unix:///csi/csi.sock"{{ if $metadata }}, --tls-dir=/etc/addax/tls, --tls-name=addax-node{{ end }}]
+          args: [csi, controller, "--endpoint=unix:///csi/csi.sock"{{ if $metadata }}, --tls-dir=/etc/addax/tls, --token-file=/etc/addax/token/token{{ end }}]
           env: {{- include "addax.env" . | nindent 12 }}
           {{- include "addax.restricted" . | nindent 10 }}
           resources: {{ toJson .Values.csi.resources }}
           # Another container answers, whose image may still be on its way.
           startupProbe: { httpGet: { path: /healthz, port: 9809 }, timeoutSeconds: 15, failureThreshold: 60 }
           livenessProbe: { httpGet: { path: /healthz, port: 9809 }, periodSeconds: 20, timeoutSeconds: 15, failureThreshold: 6 }
-          volumeMounts: [{ name: socket, mountPath: /csi }{{ if $metadata }}, { name: tls, mountPath: /etc/addax/tls, readOnly: true }{{ end }}]
+          volumeMounts:
+            - { name: socket, mountPath: /csi }
+            {{- if $metadata }}
+            - { name: tls, mountPath: /etc/addax/tls }
+            {{- include "addax.tokenMount" . | nindent 12 }}
+            {{- end }}
         {{- /* The driver waits 100 s at most before it says what for. */}}
         {{- $leads := list "--timeout=120s" "--leader-election" }}
         {{- range $name, $thirds := dict "lease-duration" 3 "renew-deadline" 2 "retry-period" 1 }}
@@ -125,5 +131,6 @@ spec:
         - { name: socket, emptyDir: {} }
         {{- if $metadata }}
         - { name: metadata, secret: { secretName: {{ quote $metadata }}, defaultMode: 288 } }
-        {{- include "addax.tlsVolume" . | nindent 8 }}
+        - { name: tls, emptyDir: {} }
+        {{- include "addax.tokenVolume" . | nindent 8 }}
         {{- end }}

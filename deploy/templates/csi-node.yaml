@@ -7,8 +7,8 @@ metadata: {{- include "addax.metadata" "addax-csi-node" | nindent 2 }}
 rules:
   - { apiGroups: [addax.io], resources: [volumes], verbs: [get, list, watch, patch] }
   - { apiGroups: [addax.io], resources: [nodes, volumeattachments], verbs: [get] }
-  # Its registration, with its keys. Some API servers let only those name an owner who may delete.
-  - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, patch, delete] }
+  # It reads the CA bundle and writes its registration. Some API servers require the right to delete in order to change an owner.
+  - { apiGroups: [""], resources: [configmaps], verbs: [get, create, patch, delete] }
   {{- if .Values.csi.ephemeralMaxSize }}
   - { apiGroups: [addax.io], resources: [volumes], verbs: [create, delete] }
   - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [list, patch] }
@@ -38,6 +38,7 @@ spec:
             - --endpoint=unix:///csi/csi.sock
             - --node-id=$(NODE_NAME)
             - --state-dir={{ .Values.stateDir }}/csi
+            - --token-file=/etc/addax/token/token
             - --frontend={{ .Values.csi.frontend }}
             {{- if not .Values.csi.hostKeys }}
             - --no-host-keys
@@ -64,6 +65,7 @@ spec:
             failureThreshold: 6
           volumeMounts:
             - { name: socket, mountPath: /csi }
+            {{- include "addax.tokenMount" . | nindent 12 }}
             - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: Bidirectional }
             - { name: state, mountPath: {{ quote .Values.stateDir }} }
             - { name: dev, mountPath: /dev }
@@ -85,6 +87,7 @@ spec:
           securityContext: *bare-root
           volumeMounts: [{ name: socket, mountPath: /csi }]
       volumes:
+        {{- include "addax.tokenVolume" . | nindent 8 }}
         - { name: socket, hostPath: { path: {{ quote $plugin }}, type: DirectoryOrCreate } }
         - { name: registration, hostPath: { path: "{{ .Values.kubeletDir }}/plugins_registry", type: Directory } }
         - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }

@@ -14,11 +14,8 @@ rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch, create, patch, delete] }
-  # Settings, and the parts of support bundles, which have an owner.
+  # It reads the settings and the CA bundle, and writes the parts of support bundles.
   - { apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, patch, delete] }
-  # Keys of hosts, which have any names; and the webhooks' certificate.
-  - { apiGroups: [""], resources: [secrets], verbs: [list, watch, create] }
-  - { apiGroups: [""], resources: [secrets], resourceNames: [addax-webhook], verbs: [get, update] }
 ---
 {{ include "addax.clusterBinding" "addax-manager" }}
 ---
@@ -27,15 +24,6 @@ kind: ClusterRole
 metadata: { name: addax-manager }
 rules:
   - { apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list, watch] }
-  # To put the webhooks' authority in.
-  - apiGroups: [admissionregistration.k8s.io]
-    resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
-    resourceNames: [addax-webhook]
-    verbs: [get, list, watch, update]
-  - apiGroups: [apiextensions.k8s.io]
-    resources: [customresourcedefinitions]
-    resourceNames: [recurringjobs.addax.io]
-    verbs: [get, list, watch, update]
   {{- if has (get .Values.settings "node-down-pod-deletion-policy") (list "statefulset" "deployment" "both") }}
   - { apiGroups: [""], resources: [pods], verbs: [delete] }
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [delete] }
@@ -54,7 +42,6 @@ spec:
     spec:
       serviceAccountName: addax-manager
       {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
-      # To read its key.
       securityContext: { fsGroup: 65532 }
       containers:
         - name: manager
@@ -63,25 +50,32 @@ spec:
             - manager
             {{- include "addax.nodeArgs" . | nindent 12 }}
             - --metrics=$(POD_IP):9808
-            - --webhook=$(POD_IP):9443
+            - --tls-dir=/etc/addax/tls
+            {{- if .Values.monitoring.tlsSecret }}
+            - --metrics-tls-dir=/etc/addax/metrics
+            {{- end }}
             {{- with .Values.firstDiskSize }}
             - --disk-size={{ . }}
             {{- end }}
           env: {{- include "addax.env" . | nindent 12 }}
-          ports: [{ name: metrics, containerPort: 9808 }, { name: webhook, containerPort: 9443 }]
+          ports: [{ name: metrics, containerPort: 9808 }]
           # It speaks to the API server and to agents; --dir only tells it where the first disk is to be.
           {{- include "addax.restricted" . | nindent 10 }}
           resources: {{ toJson .Values.manager.resources }}
-          readinessProbe: { tcpSocket: { port: webhook } }
-          volumeMounts: [{ name: tls, mountPath: /etc/addax/tls, readOnly: true }]
-      volumes: {{- include "addax.tlsVolume" . | nindent 8 }}
----
-# Managers fill it. It is here so that it goes with the release.
-apiVersion: v1
-kind: Secret
-metadata: {{- include "addax.metadata" "addax-webhook" | nindent 2 }}
----
-{{ .Files.Get "webhooks.yaml" }}
+          readinessProbe: { tcpSocket: { port: metrics } }
+          volumeMounts:
+            {{- include "addax.tokenMount" . | nindent 12 }}
+            - { name: tls, mountPath: /etc/addax/tls }
+            {{- if .Values.monitoring.tlsSecret }}
+            - { name: metrics, mountPath: /etc/addax/metrics, readOnly: true }
+            {{- end }}
+      volumes:
+        {{- include "addax.tokenVolume" . | nindent 8 }}
+        # The certificate is kept on disk, so that the manager restarts after a reboot without the cluster controller.
+        - { name: tls, emptyDir: {} }
+        {{- with .Values.monitoring.tlsSecret }}
+        - { name: metrics, secret: { secretName: {{ quote . }}, defaultMode: 288 } }
+        {{- end }}
 {{- with .Values.settings }}
 ---
 apiVersion: v1

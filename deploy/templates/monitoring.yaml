@@ -15,7 +15,13 @@ metadata: { name: addax, namespace: addax-system, labels: {{ toJson $labels }} }
 spec:
   selector: { matchLabels: { app.kubernetes.io/part-of: addax } }
   # `node` is the node that a metric is about, not the one that tells it.
-  endpoints: [{ port: metrics, honorLabels: true }]
+  endpoints:
+    - port: metrics
+      honorLabels: true
+      {{- with .Values.monitoring.tlsSecret }}
+      scheme: https
+      tlsConfig: { serverName: addax-metrics.addax-system.svc, ca: { secret: { name: {{ quote . }}, key: ca.crt } } }
+      {{- end }}
 {{- end }}
 {{- if .Values.monitoring.alerts }}
 ---

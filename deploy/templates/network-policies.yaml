@@ -9,6 +9,8 @@ spec:
   policyTypes: [Ingress, Egress]
   egress:
     - ports: [{{ range .apiPorts }}{ port: {{ . }} }, {{ end }}]
+    - ports: [{ port: 7452 }]
+      to: [{ podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } } }]
     {{- range .extraEgress }}
     - {{ toJson . }}
     {{- end }}
@@ -19,12 +21,17 @@ metadata: {{- include "addax.metadata" "addax-manager" | nindent 2 }}
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-manager } }
   policyTypes: [Ingress, Egress]
-  ingress:
-    # No selector can name the API server.
-    - ports: [{ port: webhook }]
-    {{- with .metricsFrom }}
-    - { ports: [{ port: metrics }], from: {{ toJson . }} }
-    {{- end }}
+  {{- with .metricsFrom }}
+  ingress: [{ ports: [{ port: metrics }], from: {{ toJson . }} }]
+  {{- end }}
   egress: [{ ports: [{ port: {{ $.Values.ports.agent }} }] }]
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "addax.metadata" "addax-cluster-controller" | nindent 2 }}
+spec:
+  podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
+  # No selector can match the API server or the pods on the host network.
+  ingress: [{ ports: [{ port: credentials }, { port: webhook }] }]
 {{- end }}
 {{- end }}

@@ -9,14 +9,29 @@ pub mod csi_v1 {
     tonic::include_proto!("csi.v1");
 }
 
+/// `addax.credentials.v1`: certificates and host keys from the cluster controller.
+pub use addax::credentials::v1 as credentials_v1;
 /// `addax.engine.v1`: disks, replicas, engines and their state changes on one node.
-#[allow(missing_debug_implementations, clippy::all)]
-pub mod engine_v1 {
-    tonic::include_proto!("addax.engine.v1");
+pub use addax::engine::v1 as engine_v1;
 
-    impl std::fmt::Debug for Keys {
-        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.debug_struct("Keys").finish_non_exhaustive()
+/// The modules mirror the package names, because the generated code refers to other packages by relative paths.
+#[allow(missing_debug_implementations, clippy::all)]
+mod addax {
+    pub mod credentials {
+        pub mod v1 {
+            tonic::include_proto!("addax.credentials.v1");
         }
+    }
+
+    pub mod engine {
+        pub mod v1 {
+            tonic::include_proto!("addax.engine.v1");
+        }
+    }
+}
+
+impl std::fmt::Debug for engine_v1::Keys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Keys").finish_non_exhaustive()
     }
 }

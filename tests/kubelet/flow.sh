@@ -74,8 +74,8 @@ care() {
 	kubectl delete -f deploy/examples/clone.yaml -f deploy/examples/first.yaml
 	all_is_gone
 }
-# What the manager and the agent are given: of each certificate the line with its serial number.
-authorities() { on_node 'grep -h -A1 BEGIN /var/lib/kubelet/pods/*/volumes/*/tls/ca.crt' | grep -v '^--'; }
+# The CA bundles of the manager and the agent: for each certificate, the line that contains its serial number.
+authorities() { on_node 'grep -h -A1 BEGIN /var/lib/kubelet/pods/*/volumes/*/tls/ca.crt /var/lib/addax/tls/ca.crt' | grep -v '^--'; }
 trusts_none_of() { now=$(authorities) && [ -n "$now" ] && ! grep -qF "$1" <<<"$now"; }
 
 # foreign CLAIM MODE SOURCE: a volume of another system, and its claim.

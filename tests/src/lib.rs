@@ -10,6 +10,7 @@ pub mod disk_image;
 pub mod disks;
 pub mod door;
 pub mod engine;
+pub mod flood;
 pub mod guest;
 pub mod helm;
 pub mod kube;

@@ -15,14 +15,19 @@ pub const SETTINGS_CONFIG_MAP: &str = "addax-settings";
 pub const WEBHOOK: &str = "addax-webhook";
 /// The PodTemplate of the pods with [`LABEL_AGENT_OF`], and how their names begin.
 pub const GUARD: &str = "addax-guard";
-/// The Secret with the certificate that managers and agents in pods show each other, and the name in that certificate.
-pub const NODE_TLS: &str = "addax-node";
+/// The Secret that holds the CA of managers and agents, and the ConfigMap that publishes it.
+pub const CA: &str = "addax-ca";
 /// The field manager of what managers write.
 pub const FIELD_MANAGER: &str = "addax-manager";
 
 /// The name of the PodDisruptionBudget that holds a node's drain back.
 pub fn budget_name(node: &str) -> String {
     format!("addax-agent-{node}")
+}
+
+/// The name of the Secret with the host keys of a node's CSI plugin, and of the ConfigMap with its registration.
+pub fn csi_object_name(node: &str) -> String {
+    format!("addax-csi-{node}")
 }
 
 /// What Kubernetes says of the node of the same name.

@@ -313,7 +313,7 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub agent_address: String,
 
-    /// `ip:port` of the manager's metrics.
+    /// Address of the manager's metrics: `IP:PORT`, or `https://IP:PORT` if they are served with TLS.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub metrics_address: String,
     /// Version of the manager.

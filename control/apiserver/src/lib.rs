@@ -31,8 +31,7 @@ pub mod selector;
 pub mod server;
 pub mod store;
 pub mod table;
-pub mod tls;
 pub mod watch;
 
+pub use addax_listener::tls::TlsConfig;
 pub use server::{Embedded, Server, ServerConfig, ServerError};
-pub use tls::TlsConfig;

@@ -1,26 +1,20 @@
 //! The server: opens the store, seeds it, collects garbage and serves a socket.
 //!
 //! *When things fail.* A start that fails leaves nothing running. [`Server::shutdown`] ends watches, lets requests in
-//! flight finish for [`DRAIN`], and closes the store last, so that every answered write is on disk.
+//! flight finish for a few seconds, and closes the store last, so that every answered write is on disk.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
-use axum::http::Request;
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::conn::auto,
-};
+use addax_listener::Handshake;
+use addax_listener::http::serve_connection;
+use addax_listener::tls::{TlsConfig, TlsError};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
-    sync::Semaphore,
     task::JoinHandle,
-    time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use tower::Service;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     clock::Clock,
@@ -31,18 +25,10 @@ use crate::{
     registry::{Registry, RegistryError},
     rest::Api,
     store::{Store, StoreError, StoreOptions},
-    tls::{TlsConfig, TlsError, server_config},
 };
 
-/// Most connections at once.
+/// Maximum number of established connections.
 const CONNECTIONS_MAX: usize = 1024;
-/// Longest time for a client to finish the TLS handshake, and between pings of HTTP/2.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest time for a client to send the header of its first or next request over HTTP/1. Longer than the 90 s after
-/// which clients usually drop idle connections, so that no request meets a connection that is just being closed.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Longest time that requests in flight get at shutdown.
-const DRAIN: Duration = Duration::from_secs(5);
 
 /// What to serve and where.
 #[derive(Debug, Clone)]
@@ -164,7 +150,6 @@ pub struct Server {
     embedded: Embedded,
     address: SocketAddr,
     acceptor: JoinHandle<()>,
-    connections: TaskTracker,
 }
 
 impl Server {
@@ -173,22 +158,19 @@ impl Server {
     /// # Errors
     /// See [`ServerError`].
     pub async fn start(config: ServerConfig) -> Result<Self, ServerError> {
-        let tls = config.tls.as_ref().map(server_config).transpose()?.map(TlsAcceptor::from);
+        let tls = config.tls.as_ref().map(TlsConfig::acceptor).transpose()?;
         let listen = |source| ServerError::Listen { address: config.listen, source };
         let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
         let address = listener.local_addr().map_err(listen)?;
         let embedded = Embedded::start(&config).await?;
-        let connections = TaskTracker::new();
-        let acceptor = Acceptor {
-            tls,
-            service: embedded.service(),
-            shutdown: embedded.shutdown.clone(),
-            connections: connections.clone(),
-            free: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-        };
-        let acceptor = tokio::spawn(acceptor.accept(listener));
+        let (service, shutdown) = (embedded.service(), embedded.shutdown.clone());
+        let acceptor = tokio::spawn(async move {
+            let handle =
+                |stream, handshake| connection(stream, handshake, tls.clone(), service.clone(), shutdown.clone());
+            addax_listener::serve(listener, CONNECTIONS_MAX, &shutdown, handle).await;
+        });
         tracing::info!(%address, "API server listens");
-        Ok(Self { embedded, address, acceptor, connections })
+        Ok(Self { embedded, address, acceptor })
     }
 
     /// Where it listens.
@@ -210,92 +192,35 @@ impl Server {
     pub async fn shutdown(self) {
         self.embedded.shutdown.cancel();
         let _ = self.acceptor.await;
-        self.connections.close();
-        if timeout(DRAIN, self.connections.wait()).await.is_err() {
-            tracing::warn!(connections = self.connections.len(), "leaving connections that do not end");
-        }
         self.embedded.shutdown().await;
     }
 }
 
-/// Accepts connections and serves each in a task.
-#[derive(Clone)]
-struct Acceptor {
+async fn connection(
+    stream: TcpStream,
+    handshake: Handshake,
     tls: Option<TlsAcceptor>,
     service: ApiService,
     shutdown: CancellationToken,
-    connections: TaskTracker,
-    free: Arc<Semaphore>,
-}
-
-impl Acceptor {
-    async fn accept(self, listener: TcpListener) {
-        loop {
-            let Ok(permit) = self.free.clone().acquire_owned().await else { return };
-            let accepted = tokio::select! {
-                () = self.shutdown.cancelled() => return,
-                accepted = listener.accept() => accepted,
-            };
-            let (stream, peer) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    // Out of file descriptors and the like: wait instead of spinning.
-                    tracing::warn!(%error, "accepting a connection failed");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                    continue;
-                }
-            };
-            let acceptor = self.clone();
-            self.connections.spawn(async move {
-                if let Err(error) = acceptor.connection(stream, peer).await {
-                    tracing::debug!(%error, %peer, "connection");
-                }
-                drop(permit);
-            });
+) -> Result<(), addax_listener::Error> {
+    let address = Client(stream.peer_addr()?.ip().to_string());
+    let prepare = |client: Client| {
+        let handshake = handshake.clone();
+        move |extensions: &mut axum::http::Extensions| {
+            handshake.complete();
+            extensions.insert(client.clone());
         }
-    }
-
-    async fn connection(&self, stream: TcpStream, peer: SocketAddr) -> Result<(), hyper_util_error::Error> {
-        stream.set_nodelay(true)?;
-        let client = Client(peer.ip().to_string());
-        let Some(tls) = &self.tls else { return self.serve(stream, client).await };
-        let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
-        // A client with a certificate is known by it, wherever it comes from.
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let client = certificate.map_or(client, |certificate| Client(fingerprint(certificate)));
-        self.serve(stream, client).await
-    }
-
-    async fn serve(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        client: Client,
-    ) -> Result<(), hyper_util_error::Error> {
-        let service = self.service.clone();
-        let service = hyper::service::service_fn(move |mut request: Request<hyper::body::Incoming>| {
-            request.extensions_mut().insert(client.clone());
-            service.clone().call(request)
-        });
-        let mut builder = auto::Builder::new(TokioExecutor::new());
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
-        builder.http2().timer(TokioTimer::new()).keep_alive_interval(Some(HANDSHAKE_TIMEOUT));
-        let connection = builder.serve_connection(TokioIo::new(stream), service);
-        tokio::pin!(connection);
-        tokio::select! {
-            result = connection.as_mut() => return result,
-            () = self.shutdown.cancelled() => connection.as_mut().graceful_shutdown(),
-        }
-        connection.await
-    }
+    };
+    let Some(tls) = tls else { return serve_connection(stream, service, &shutdown, prepare(address)).await };
+    let stream = tls.accept(stream).await?;
+    // A client with a certificate is identified by it, whatever its address.
+    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let client = certificate.inspect(|_| handshake.complete()).map_or(address, |found| Client(fingerprint(found)));
+    serve_connection(stream, service, &shutdown, prepare(client)).await
 }
 
 /// A client's certificate in short.
 fn fingerprint(certificate: &[u8]) -> String {
     let sum = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, certificate);
     format!("certificate-{sum:016x}")
-}
-
-/// The error type of connections.
-mod hyper_util_error {
-    pub(super) type Error = Box<dyn std::error::Error + Send + Sync>;
 }

@@ -5,8 +5,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use addax_agent::tls::TlsFiles;
 use addax_api::access::Frontend;
+use addax_credentials::host_keys::KeySource;
+use addax_credentials::tls::TlsFiles;
 use addax_csi::node::linux::Linux;
 use addax_csi::{Abilities, controller, node, parse_endpoint};
 use anyhow::{Context, Result};
@@ -14,7 +15,6 @@ use clap::{Subcommand, ValueEnum};
 use kube::config::Kubeconfig;
 
 use crate::cluster::layout::Layout;
-use crate::cluster::pki::Identity;
 use crate::{cluster, output, serve};
 
 #[derive(Debug, Subcommand)]
@@ -25,13 +25,12 @@ pub enum CsiVerb {
         /// The socket to serve at.
         #[arg(long, value_name = "unix:///PATH", value_parser = parse_endpoint)]
         endpoint: PathBuf,
-        /// Folder with ca.crt, tls.crt and tls.key, as managers have it. With it the metadata of snapshots (changed blocks) is
-        /// served, which only agents know. On a local cluster it is served anyway.
-        #[arg(long, value_name = "FOLDER")]
+        /// Directory for the certificate, as for `addax manager`. It enables the snapshot metadata service (changed block
+        /// tracking), which calls the agents. A local cluster does not need it.
+        #[arg(long, value_name = "DIR")]
         tls_dir: Option<PathBuf>,
-        /// The name that the certificates of all nodes carry in the stead of their addresses.
-        #[arg(long, value_name = "NAME", requires = "tls_dir")]
-        tls_name: Option<String>,
+        #[command(flatten)]
+        token: serve::TokenArgs,
     },
     /// Run a node's plugin: it connects to volumes, formats and mounts them. It needs root.
     #[command(after_help = "Example: addax csi node --endpoint unix:///csi/csi.sock --node-id node-1")]
@@ -58,6 +57,8 @@ pub enum CsiVerb {
         /// Allow inline ephemeral volumes of up to this size.
         #[arg(long, value_name = "SIZE", value_parser = output::parse_size)]
         ephemeral_max_size: Option<i64>,
+        #[command(flatten)]
+        token: serve::TokenArgs,
     },
 }
 
@@ -87,15 +88,25 @@ async fn client(layout: Option<&Layout>, kubeconfig: Option<&Path>) -> Result<ku
 pub async fn run(verb: CsiVerb, layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<()> {
     let (client, shutdown) = (client(layout.as_ref(), kubeconfig).await?, serve::on_signals()?);
     let (ended, endpoint) = match verb {
-        CsiVerb::Controller { endpoint, tls_dir, tls_name } => {
-            let local = layout.filter(|_| kubeconfig.is_none()).map(|layout| Identity::of(&layout.pki(), "admin"));
-            let identity =
-                tls_dir.map(|folder| Identity::of(&folder, "tls")).or(local.filter(|local| local.key.exists()));
-            let agents = identity.map(|Identity { ca, cert, key }| TlsFiles { ca, cert, key, server_name: tls_name });
-            agents.as_ref().map(TlsFiles::client).transpose().context("--tls-dir")?;
+        CsiVerb::Controller { endpoint, tls_dir, token } => {
+            let local = layout.filter(|_| kubeconfig.is_none()).map(|layout| TlsFiles::named(&layout.pki(), "admin"));
+            let controller = token.controller(&client);
+            let agents = tls_dir.map(|directory| serve::certificate_files(&directory, controller.clone()));
+            let agents = agents.or(local.filter(|local| local.key.exists()));
+            // An issued certificate may arrive later. Provisioning does not wait for it.
+            agents.as_ref().filter(|_| controller.is_none()).map(TlsFiles::client).transpose().context("--tls-dir")?;
             (shutdown.run_until_cancelled(controller::run(&endpoint, client, agents)).await.unwrap_or(Ok(())), endpoint)
         }
-        CsiVerb::Node { endpoint, node_id, state_dir, frontend, no_host_keys, max_volumes, ephemeral_max_size } => {
+        CsiVerb::Node {
+            endpoint,
+            node_id,
+            state_dir,
+            frontend,
+            no_host_keys,
+            max_volumes,
+            ephemeral_max_size,
+            token,
+        } => {
             addax_api::name::validate_node_name(&node_id).context("--node-id")?;
             let allowed: &[Frontend] = match frontend {
                 Way::Auto => &[Frontend::Nvmf, Frontend::Ublk, Frontend::Nbd],
@@ -107,7 +118,9 @@ pub async fn run(verb: CsiVerb, layout: Option<Layout>, kubeconfig: Option<&Path
             let can =
                 Abilities { max_volumes, ..tokio::task::block_in_place(|| host.abilities(allowed, !no_host_keys)) };
             let options = node::Options { node: node_id, state: state_dir, can, ephemeral_max_size };
-            (node::run(&endpoint, client, host, options, shutdown).await, endpoint)
+            let keys =
+                token.controller(&client).map_or_else(|| KeySource::Secrets(client.clone()), KeySource::Controller);
+            (node::run(&endpoint, client, keys, host, options, shutdown).await, endpoint)
         }
     };
     ended.with_context(|| format!("the plugin at {}", endpoint.display()))

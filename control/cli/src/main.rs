@@ -18,6 +18,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::stat::{Mode, umask};
 
 use crate::cluster::UpOptions;
 use crate::cluster::layout::{DataPlaneChoice, Layout};
@@ -179,22 +181,15 @@ enum Command {
     Manager {
         #[command(flatten)]
         node: NodeArgs,
-        /// Where metrics are served, or `off`; what the cluster's layout says unless given.
-        #[arg(long, value_name = "IP:PORT")]
-        metrics: Option<serve::MetricsAddress>,
-        /// Where webhooks are served to Kubernetes' API server.
-        #[arg(long, value_name = "IP:PORT", requires = "address")]
-        webhook: Option<std::net::SocketAddr>,
-        /// A name or IP address by which that calls them, beside the Service's; may be repeated.
-        #[arg(long, value_name = "NAME", requires = "webhook")]
-        webhook_name: Vec<String>,
+        #[command(flatten)]
+        metrics: serve::MetricsArgs,
         /// Size of a sparse file under --dir that a new node gets as its first disk; it gets none unless given.
         #[arg(long, value_parser = output::parse_size, requires = "address")]
         disk_size: Option<i64>,
     },
-    /// Keep what the chart cannot: the nodes' certificate, and the pods that hold drains back.
-    #[command(after_help = "Example: addax steward --kubeconfig admin.conf")]
-    Steward,
+    /// Run the cluster controller, which delivers certificates and host keys to nodes and serves the webhooks.
+    #[command(after_help = "Example: addax cluster-controller --listen 192.0.2.1:7452 --webhook 192.0.2.1:9443")]
+    ClusterController(serve::ClusterControllerArgs),
 }
 
 #[derive(Debug, Args)]
@@ -231,9 +226,15 @@ fn main() -> ExitCode {
         Command::Agent(_) => Some("addax-agent"),
         Command::Manager { .. } => Some("addax-manager"),
         Command::Csi { .. } => Some("addax-csi"),
-        Command::Steward => Some("addax-steward"),
+        Command::ClusterController(_) => Some("addax-cluster-controller"),
         _ => None,
     };
+    // Files, sockets and directories are private unless the code that creates them sets another mode.
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    // The usual soft limit of 1,024 descriptors is less than the listeners' connection limits add up to.
+    if let (Some(_), Ok((_, hard))) = (service, getrlimit(Resource::RLIMIT_NOFILE)) {
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
+    }
     // One provider for all of TLS; the error only says that it is set already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let made = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -333,7 +334,7 @@ async fn run(cli: Cli) -> Result<()> {
         }
         Command::Csi { verb } => csi::run(verb, layout.ok(), cli.kubeconfig.as_deref()).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
-        Command::Steward => serve::steward(cli.kubeconfig.as_deref()).await,
+        Command::ClusterController(args) => serve::cluster_controller(args, cli.kubeconfig.as_deref()).await,
         Command::Agent(AgentArgs { keep: true, .. }) => restart::keep().await,
         Command::Agent(args) => {
             let AgentArgs {
@@ -349,9 +350,8 @@ async fn run(cli: Cli) -> Result<()> {
             let given = DataPlaneArgs { program, args, socket, cores, memory_mib, hugepages };
             serve::agent(&layout?, &node, cli.kubeconfig.as_deref(), given).await
         }
-        Command::Manager { node, metrics, webhook, webhook_name: names, disk_size } => {
-            let webhook = webhook.map(|listen| addax_manager::webhook::WebhookConfig { listen, names });
-            serve::manager(&layout?, &node, cli.kubeconfig.as_deref(), metrics, webhook, disk_size).await
+        Command::Manager { node, metrics, disk_size } => {
+            serve::manager(&layout?, &node, cli.kubeconfig.as_deref(), metrics, disk_size).await
         }
     }
 }

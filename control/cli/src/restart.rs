@@ -7,16 +7,16 @@
 //! *When things fail.* Files that cannot be read are no news. An agent that cannot run is tried again for ever, and says why each time.
 
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use addax_credentials::tls::TlsFiles;
 use anyhow::{Context, Result};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::pki::Identity;
 use crate::serve::on_signals;
 
 /// Between two looks at the files.
@@ -28,6 +28,10 @@ const STOP_PATIENCE: Duration = Duration::from_secs(20);
 
 /// Authority, certificate and key.
 type Texts = (String, String, String);
+
+fn read(files: &TlsFiles) -> Result<Texts> {
+    Ok(files.read().map(|tls| (tls.ca_pem, tls.cert_pem, tls.key_pem))?)
+}
 
 /// What was seen of the files.
 struct Seen {
@@ -48,14 +52,14 @@ impl Seen {
 pub struct Renewal {
     /// Asked for at the start: once a package has replaced the file, the kernel tells another name.
     program: PathBuf,
-    files: Option<(Identity, Seen)>,
+    files: Option<(TlsFiles, Seen)>,
 }
 
 impl Renewal {
     /// To be made before the program reads the files, so that no change is missed.
-    pub fn of(folder: Option<&Path>) -> Result<Self> {
-        let files = folder.map(|folder| Identity::of(folder, "tls"));
-        let files = files.map(|files| files.read().map(|in_use| (files, Seen { in_use, last: None }))).transpose()?;
+    pub fn of(files: Option<&TlsFiles>) -> Result<Self> {
+        let files =
+            files.map(|files| read(files).map(|in_use| (files.clone(), Seen { in_use, last: None }))).transpose()?;
         Ok(Self { program: std::env::current_exe()?, files })
     }
 
@@ -65,7 +69,7 @@ impl Renewal {
         let Some((files, mut seen)) = self.files else { return serve(signalled).await };
         let (shutdown, mut is_replaced) = (signalled.child_token(), false);
         let look = async {
-            while !seen.is_replaced(files.read().ok()) {
+            while !seen.is_replaced(read(&files).ok()) {
                 sleep(LOOK).await;
             }
             tracing::info!("the certificates were replaced; beginning anew");

@@ -5,16 +5,19 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use addax_manager::webhook::WebhookConfig;
-use anyhow::{Context, Result};
+use addax_credentials::client::ControllerClient;
+use addax_credentials::tls::TlsFiles;
+use addax_manager::metrics::MetricsConfig;
+use anyhow::{Context, Result, anyhow};
 use kube::config::Kubeconfig;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster;
 use crate::cluster::layout::Layout;
-use crate::cluster::pki::{self, Identity};
+use crate::cluster::pki;
 use crate::restart::Renewal;
 
 /// Memory for I/O buffers of a local cluster's data planes, in MiB.
@@ -57,6 +60,58 @@ impl std::str::FromStr for MetricsAddress {
     }
 }
 
+/// The options of a manager's metrics server.
+#[derive(Debug, clap::Args)]
+pub struct MetricsArgs {
+    /// Address on which metrics are served, or `off`. The default is port 9808 at the agent's IP address.
+    #[arg(long, value_name = "IP:PORT")]
+    metrics: Option<MetricsAddress>,
+    /// Serve metrics over HTTPS, with the files tls.crt and tls.key of this directory.
+    #[arg(long, value_name = "DIR")]
+    metrics_tls_dir: Option<PathBuf>,
+}
+
+/// The options with which a component reaches the cluster controller.
+#[derive(Debug, clap::Args)]
+pub struct TokenArgs {
+    /// File with a service account token for the audience addax.io. With it, certificates and host keys come from the cluster
+    /// controller, and no access to Secrets is needed.
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Address of the cluster controller, for a host that cannot reach the pod address in the ConfigMap addax-ca.
+    #[arg(long, value_name = "HOST:PORT", requires = "token_file")]
+    controller_address: Option<String>,
+}
+
+impl TokenArgs {
+    /// The client of the cluster controller, if a token was given.
+    pub fn controller(&self, api: &kube::Client) -> Option<ControllerClient> {
+        Some(ControllerClient::new(api.clone(), self.token_file.clone()?, self.controller_address.clone()))
+    }
+}
+
+/// The certificate files in `directory`. If there is a `controller`, a background task obtains and renews them.
+pub fn certificate_files(directory: &Path, controller: Option<ControllerClient>) -> TlsFiles {
+    let Some(controller) = controller else { return TlsFiles::named(directory, "tls") };
+    let (files, directory) = (TlsFiles::issued(directory), directory.to_owned());
+    tokio::spawn(async move { controller.keep_certificate(&directory).await });
+    files
+}
+
+/// The options of the cluster controller.
+#[derive(Debug, clap::Args)]
+pub struct ClusterControllerArgs {
+    /// Address on which certificates and host keys are served. It is published to the nodes, which must be able to reach it.
+    #[arg(long, value_name = "IP:PORT")]
+    listen: SocketAddr,
+    /// Address on which the webhooks are served.
+    #[arg(long, value_name = "IP:PORT")]
+    webhook: SocketAddr,
+    /// Additional DNS name or IP address for the webhooks' certificate. May be repeated.
+    #[arg(long, value_name = "NAME")]
+    webhook_name: Vec<String>,
+}
+
 /// Which node a program is of. With `--address` it is no node of a local cluster.
 #[derive(Debug, clap::Args)]
 pub struct NodeArgs {
@@ -67,13 +122,12 @@ pub struct NodeArgs {
     /// or of the pod; --dir holds the node's state.
     #[arg(long, value_name = "IP:PORT", requires = "tls_dir")]
     address: Option<SocketAddr>,
-    /// Folder with ca.crt, tls.crt and tls.key: what managers and agents show each other. tls.crt names the IP address.
-    /// Files that are replaced are in use within some seconds.
-    #[arg(long, value_name = "FOLDER", requires = "address")]
+    /// Directory for the certificate. With --token-file, the certificate is obtained and stored there. Otherwise it must contain
+    /// ca.crt, tls.key, and a tls.crt with the common name addax:host:NODE and the IP address. Replaced files apply within seconds.
+    #[arg(long, value_name = "DIR", requires = "address")]
     tls_dir: Option<PathBuf>,
-    /// The name that the certificates of all nodes carry in the stead of their addresses.
-    #[arg(long, value_name = "NAME", requires = "tls_dir")]
-    tls_name: Option<String>,
+    #[command(flatten)]
+    token: TokenArgs,
     /// Port of NVMe/TCP at that IP address. Volumes with processes of their own take those behind it.
     #[arg(long, default_value_t = 4420, requires = "address")]
     data_port: u16,
@@ -84,7 +138,8 @@ struct Site {
     agent: SocketAddr,
     data_port: u16,
     metrics_port: u16,
-    identity: Identity,
+    tls: TlsFiles,
+    controller: Option<ControllerClient>,
     client: kube::Client,
     /// Which of this machine's nodes it is.
     index: usize,
@@ -97,13 +152,18 @@ impl Site {
     async fn of(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>) -> Result<Self> {
         if let Some((agent, tls_dir)) = args.address.zip(args.tls_dir.as_ref()) {
             let client = client_of_pod(kubeconfig).await?;
-            let (data_port, metrics_port, identity) =
-                (args.data_port, cluster::layout::metrics_port(), Identity::of(tls_dir, "tls"));
+            let controller = args.token.controller(&client);
+            let tls = certificate_files(tls_dir, controller.clone());
+            // A stored certificate is used at once, so that a restart does not depend on the cluster controller.
+            while controller.is_some() && tls.read().is_err() {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             return Ok(Self {
                 agent,
-                data_port,
-                metrics_port,
-                identity,
+                data_port: args.data_port,
+                metrics_port: cluster::layout::metrics_port(),
+                tls,
+                controller,
                 client,
                 index: 0,
                 data_plane: None,
@@ -117,7 +177,8 @@ impl Site {
             agent: cluster.agent_address(node),
             data_port: cluster.data_port,
             metrics_port: cluster.metrics_port,
-            identity: Identity::of(&layout.pki(), &node.name),
+            tls: TlsFiles::named(&layout.pki(), &node.name),
+            controller: None,
             client: cluster::client_from(Kubeconfig::from_yaml(&kubeconfig)?).await?,
             index: cluster.nodes.iter().position(|other| other == node).unwrap_or(0),
             data_plane: node.data_plane.clone(),
@@ -134,11 +195,12 @@ async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
     }
 }
 
-/// Runs the steward.
-pub async fn steward(kubeconfig: Option<&Path>) -> Result<()> {
+/// Runs the cluster controller.
+pub async fn cluster_controller(args: ClusterControllerArgs, kubeconfig: Option<&Path>) -> Result<()> {
+    use addax_manager::cluster_controller::{Addresses, run};
     let client = client_of_pod(kubeconfig).await?;
-    on_signals()?.run_until_cancelled(addax_manager::steward::run(&client)).await;
-    Ok(())
+    let addresses = Addresses { credentials: args.listen, webhook: args.webhook, webhook_names: args.webhook_name };
+    on_signals()?.run_until_cancelled(run(&client, &addresses)).await.unwrap_or(Ok(())).map_err(|error| anyhow!(error))
 }
 
 /// Cancelled by SIGTERM or SIGINT.
@@ -159,11 +221,10 @@ pub fn on_signals() -> Result<CancellationToken> {
 /// Runs the embedded API server.
 pub async fn apiserver(layout: &Layout) -> Result<()> {
     let cluster = layout.require()?;
-    let (ca_pem, cert_pem, key_pem) = Identity::of(&layout.pki(), "apiserver").read()?;
     let config = addax_apiserver::ServerConfig {
         listen: ([127, 0, 0, 1], cluster.api_port).into(),
         data_file: Some(layout.api_file()),
-        tls: Some(addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, require_client_certificate: true }),
+        tls: Some(TlsFiles::named(&layout.pki(), "apiserver").read()?),
         crds: addax_api::crds(),
         hooks: addax_manager::webhook::hooks(),
         store: cluster::salvage::store_options(),
@@ -178,9 +239,9 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
 
 /// Runs a node's agent.
 pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, given: DataPlaneArgs) -> Result<()> {
-    let Site { agent, data_port, identity, client, index, data_plane, .. } = Site::of(layout, args, kubeconfig).await?;
+    let Site { agent, data_port, tls, client, index, data_plane, .. } = Site::of(layout, args, kubeconfig).await?;
     let name = args.node.as_str();
-    let renewal = Renewal::of(args.tls_dir.as_deref())?;
+    let renewal = Renewal::of(args.tls_dir.as_ref().map(|_| &tls))?;
     for folder in [layout.run(), layout.disk_file(name).with_file_name("")] {
         std::fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
     }
@@ -206,12 +267,7 @@ pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, 
             extra_args,
         },
         runtime_dir: layout.node_dir(name).join("agent"),
-        tls: Some(addax_agent::tls::TlsFiles {
-            ca: identity.ca,
-            cert: identity.cert,
-            key: identity.key,
-            server_name: args.tls_name.clone(),
-        }),
+        tls: Some(tls),
     };
     renewal.run(async |shutdown| addax_agent::Agent::run(config, client, shutdown).await.context("agent")).await
 }
@@ -221,26 +277,26 @@ pub async fn manager(
     layout: &Layout,
     args: &NodeArgs,
     kubeconfig: Option<&Path>,
-    metrics: Option<MetricsAddress>,
-    webhook: Option<WebhookConfig>,
+    MetricsArgs { metrics, metrics_tls_dir }: MetricsArgs,
     first_disk: Option<i64>,
 ) -> Result<()> {
-    let Site { agent, metrics_port, identity, client, disk_size, .. } = Site::of(layout, args, kubeconfig).await?;
-    let renewal = Renewal::of(args.tls_dir.as_deref())?;
-    let (ca_pem, cert_pem, key_pem) = identity.read()?;
+    let Site { agent, metrics_port, tls, controller, client, disk_size, .. } =
+        Site::of(layout, args, kubeconfig).await?;
+    let renewal = Renewal::of(args.tls_dir.as_ref().map(|_| &tls))?;
+    let addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, .. } = tls.read()?;
+    let listen = metrics.map_or(Some(SocketAddr::new(agent.ip(), metrics_port)), |MetricsAddress(address)| address);
+    let metrics = listen.map(|listen| MetricsConfig { listen, tls_dir: metrics_tls_dir });
+    metrics.as_ref().map(MetricsConfig::acceptor).transpose().map_err(|error| anyhow!("--metrics-tls-dir: {error}"))?;
     let disk = |size| addax_api::node::DiskSpec::file(&layout.disk_file(&args.node).to_string_lossy(), size);
     let config = addax_manager::ManagerConfig {
         node: args.node.clone(),
         agent_address: agent.to_string(),
         default_disk: disk_size.or(first_disk).map(|size| ("disk-1".to_owned(), disk(size))),
         client,
-        webhook,
-        tls: Some(addax_manager::TlsFiles { ca_pem, cert_pem, key_pem, server_name: args.tls_name.clone() }),
+        controller,
+        tls: Some(addax_manager::TlsFiles { ca_pem, cert_pem, key_pem, server_name: tls.server_name }),
         namespace: addax_api::NAMESPACE.to_owned(),
-        metrics: match metrics {
-            None => Some(SocketAddr::new(agent.ip(), metrics_port)),
-            Some(MetricsAddress(address)) => address,
-        },
+        metrics,
     };
     renewal.run(async |shutdown| addax_manager::Manager::run(config, shutdown).await.context("manager")).await
 }

@@ -9,6 +9,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use addax_api::node::DiskSpec;
+use addax_credentials::client::ControllerClient;
+use addax_credentials::host_keys::KeySource;
 use addax_plan::observed::ThisNode;
 use kube::{Api, Client};
 use tokio::sync::mpsc;
@@ -18,11 +20,10 @@ use tokio_util::task::TaskTracker;
 use crate::act::Actor;
 use crate::agents::Agents;
 use crate::controllers::Controllers;
-use crate::datastore::{Datastore, kubernetes, watch};
+use crate::datastore::{Datastore, kubernetes, secrets, watch};
 use crate::lease::LeaseKeeper;
-use crate::metrics;
+use crate::metrics::{self, MetricsConfig};
 use crate::tls::TlsFiles;
-use crate::webhook::{self, WebhookConfig};
 
 /// What a manager is run with.
 #[derive(Clone)]
@@ -40,9 +41,9 @@ pub struct ManagerConfig {
     /// The namespace of all objects.
     pub namespace: String,
     /// Where metrics are served.
-    pub metrics: Option<SocketAddr>,
-    /// Where webhooks are served.
-    pub webhook: Option<WebhookConfig>,
+    pub metrics: Option<MetricsConfig>,
+    /// The cluster controller, which delivers host keys. With `None` the manager reads Secrets directly.
+    pub controller: Option<ControllerClient>,
 }
 
 impl std::fmt::Debug for ManagerConfig {
@@ -114,37 +115,34 @@ impl Manager {
         if config.namespace != addax_api::NAMESPACE {
             return Err(ManagerError::Namespace { value: config.namespace });
         }
-        let reached =
-            |at: SocketAddr| if at.ip().is_unspecified() { SocketAddr::new(agent.ip(), at.port()) } else { at };
+        let published = |MetricsConfig { listen, tls_dir }: &MetricsConfig| {
+            let ip = if listen.ip().is_unspecified() { agent.ip() } else { listen.ip() };
+            format!("{}{}", if tls_dir.is_some() { "https://" } else { "" }, SocketAddr::new(ip, listen.port()))
+        };
         let this_node = ThisNode {
             name: config.node.clone(),
-            metrics_address: config.metrics.map(|at| reached(at).to_string()).unwrap_or_default(),
+            metrics_address: config.metrics.as_ref().map(published).unwrap_or_default(),
             agent_address: config.agent_address.clone(),
             default_disk: config.default_disk.clone(),
         };
         let store = Arc::new(Datastore::new(this_node));
-        let tls = config.tls.as_ref().map(TlsFiles::client);
-        let agents = Arc::new(Agents::new(store.clone(), tls).map_err(ManagerError::Tls)?);
+        let agents = Arc::new(Agents::new(store.clone(), config.tls.clone()).map_err(ManagerError::Tls)?);
         Ok(Self { store, agents, config, end: CancellationToken::new().drop_guard(), tasks: TaskTracker::new() })
     }
 
     async fn serve(&self, shutdown: &CancellationToken) {
         let ManagerConfig { client, namespace, node, .. } = &self.config;
         let end = self.end.token().clone();
-        if let Some(address) = self.config.metrics {
+        if let Some(config) = self.config.metrics.clone() {
             self.tasks.spawn(end.clone().run_until_cancelled_owned(metrics::serve(
                 self.store.clone(),
                 self.agents.clone(),
-                address,
-            )));
-        }
-        if let Some(config) = self.config.webhook.clone() {
-            self.tasks.spawn(end.clone().run_until_cancelled_owned(webhook::run(
-                self.store.clone(),
-                client.clone(),
                 config,
             )));
         }
+        let keys =
+            self.config.controller.clone().map_or_else(|| KeySource::Secrets(client.clone()), KeySource::Controller);
+        self.tasks.spawn(end.clone().run_until_cancelled_owned(secrets::follow_needed(self.store.clone(), keys)));
         self.tasks.spawn(end.clone().run_until_cancelled_owned(kubernetes::run(self.store.clone(), client.clone())));
         let synced = watch::start(&self.store, client, namespace, &self.tasks, &end);
         if shutdown.run_until_cancelled(all_listed(synced)).await.is_none() {

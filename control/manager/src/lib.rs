@@ -11,7 +11,7 @@
 //! ```
 //!
 //! *Invariants.* Decisions are made by `addax_plan` alone. One place reads into the snapshot (`datastore`), one place
-//! writes to the API server (`act`; the node's `lease` and the `webhook`s' certificate apart). A manager acts only while its
+//! writes to the API server (`act`; except for the node's `lease`). A manager acts only while its
 //! node's lease holds, and only on what its node owns.
 //!
 //! *When things fail.* Nothing is given up: watches, streams, renewals and passes are repeated with growing delays.
@@ -25,12 +25,12 @@ mod act;
 mod agents;
 mod bootstrap;
 mod clock;
+pub mod cluster_controller;
 mod controllers;
 mod datastore;
 mod lease;
 pub mod metrics;
 mod queue;
-pub mod steward;
 mod tls;
 pub mod webhook;
 

@@ -13,7 +13,7 @@ pub struct TlsFiles {
     pub cert_pem: String,
     /// The key of the certificate.
     pub key_pem: String,
-    /// The name that agents' certificates must carry; `None`: the address they are reached at.
+    /// An agent's certificate must have the DNS name `NODE.SERVER_NAME`. With `None` it must have the agent's IP address.
     pub server_name: Option<String>,
 }
 
@@ -25,10 +25,10 @@ impl std::fmt::Debug for TlsFiles {
 }
 
 impl TlsFiles {
-    pub(crate) fn client(&self) -> ClientTlsConfig {
+    pub(crate) fn client(&self, node: &str) -> ClientTlsConfig {
         let config = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(&self.ca_pem))
             .identity(Identity::from_pem(&self.cert_pem, &self.key_pem));
-        self.server_name.iter().fold(config, |config, name| config.domain_name(name))
+        self.server_name.iter().fold(config, |config, name| config.domain_name(format!("{node}.{name}")))
     }
 }

@@ -10,7 +10,8 @@ pub fn certificates() -> anyhow::Result<TlsFiles> {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
     let key = KeyPair::generate()?;
-    let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
+    let mut params = CertificateParams::new(["127.0.0.1", "addax-metrics.addax-system.svc"].map(str::to_owned))?;
+    params.distinguished_name.push(rcgen::DnType::CommonName, "addax:admin");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let certificate = params.signed_by(&key, &authority)?;
     Ok(TlsFiles {

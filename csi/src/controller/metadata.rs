@@ -10,8 +10,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use addax_agent::tls::{self, TlsFiles};
 use addax_api::{InstanceManager, Replica, ResourceExt, Snapshot, Volume};
+use addax_credentials::tls::{self, TlsFiles};
 use addax_proto::engine_v1::replicas_client::ReplicasClient;
 use addax_proto::engine_v1::{CompareSnapshotsRequest, CompareSnapshotsResponse};
 use futures::stream::{self, BoxStream};

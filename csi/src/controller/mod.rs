@@ -16,7 +16,7 @@ mod volumes;
 use std::io;
 use std::path::Path;
 
-use addax_agent::tls::TlsFiles;
+use addax_credentials::tls::TlsFiles;
 use tonic::Status;
 use tonic::service::Routes;
 

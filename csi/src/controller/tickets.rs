@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use crate::registration::{Abilities, secret_name};
+use crate::registration::Abilities;
 use crate::{Result, names};
 
 /// Begins the name of a node's ticket.
@@ -85,7 +85,7 @@ pub fn publish(attachment: &VolumeAttachment, node: &str, terms: Terms, can: Abi
     let parameters = match can.frontend {
         Frontend::Nvmf => TicketParameters {
             allowed_hosts: vec![csi_host_nqn(node)],
-            host_secret: if can.keys { secret_name(node) } else { String::new() },
+            host_secret: if can.keys { addax_api::kubernetes::csi_object_name(node) } else { String::new() },
         },
         _ => TicketParameters::default(),
     };

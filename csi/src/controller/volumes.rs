@@ -105,8 +105,11 @@ impl Controller {
 
     pub(crate) async fn create(&self, request: pb::CreateVolumeRequest) -> Result<pb::CreateVolumeResponse> {
         let name = names::object(required("name", &request.name)?);
-        let least = uses(&request.volume_capabilities)?.iter().map(Use::least_size).fold(0, i64::max);
+        let uses = uses(&request.volume_capabilities)?;
+        let least = uses.iter().map(Use::least_size).fold(0, i64::max);
         let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
+        let mkfs_options = Context::parse(&Context::part(&request.parameters))?.mkfs_options;
+        uses.iter().try_for_each(|how| crate::mkfs::check_request(how, &mkfs_options))?;
         let source = match request.volume_content_source.map(|source| source.r#type) {
             None => None,
             Some(Some(Type::Snapshot(from))) => Some(Source::Snapshot(from.snapshot_id)),

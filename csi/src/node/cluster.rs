@@ -1,17 +1,15 @@
 //! What the node plugin asks of the cluster. Calls block.
 
-use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR};
 use addax_api::volume::Endpoint;
 use addax_api::{ResourceExt, Volume, VolumeAttachment};
-use k8s_openapi::api::core::v1::Secret;
 use serde_json::json;
 use tokio::runtime::Handle;
-use tonic::Status;
 
-use super::host::{HostKeys, Key};
+use super::host::HostKeys;
+use super::keys::NodeKeys;
 use crate::controller::tickets;
 use crate::objects::Objects;
-use crate::{Result, names, registration};
+use crate::{Result, names};
 
 /// A volume as this node has to know it.
 #[derive(Clone, Debug, Default)]
@@ -40,20 +38,8 @@ pub trait Cluster: Send + Sync {
 pub struct Api {
     pub objects: Objects,
     pub node: String,
+    pub keys: NodeKeys,
     pub runtime: Handle,
-}
-
-pub fn keys_of(secret: &Secret) -> Result<HostKeys> {
-    let key = |entry: &str| {
-        let Some(bytes) = secret.data.as_ref().and_then(|data| data.get(entry)) else { return Ok(None) };
-        // The kernel gets it among options that have commas between.
-        let text = std::str::from_utf8(&bytes.0).ok().map(str::trim);
-        let text = text.filter(|text| text.starts_with("DHHC-1:") && !text.contains([',', '\n']));
-        let name = secret.name_any();
-        let spoilt = || Status::failed_precondition(format!("{entry} of Secret {name} is no key: DHHC-1:… is allowed"));
-        text.map(|text| Some(Key::new(text))).ok_or_else(spoilt)
-    };
-    Ok(HostKeys { own: key(ENTRY_DHCHAP)?, controller: key(ENTRY_DHCHAP_CTRLR)? })
 }
 
 impl Cluster for Api {
@@ -74,7 +60,7 @@ impl Cluster for Api {
     }
 
     fn keys(&self) -> Result<HostKeys> {
-        keys_of(&self.runtime.block_on(self.objects.get(&registration::secret_name(&self.node)))?)
+        self.runtime.block_on(self.keys.current())
     }
 
     fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()> {

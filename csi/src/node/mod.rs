@@ -7,6 +7,7 @@ mod cluster;
 mod content;
 pub mod host;
 mod inline;
+mod keys;
 pub mod linux;
 mod paths;
 mod record;
@@ -22,10 +23,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use addax_credentials::host_keys::KeySource;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::service::Routes;
 
+use self::keys::NodeKeys;
 use self::steps::Steps;
 use crate::identity::Identity;
 use crate::locks::Locks;
@@ -53,6 +56,7 @@ pub struct Options {
 pub async fn run(
     socket: &Path,
     client: kube::Client,
+    key_source: KeySource,
     host: Arc<dyn host::Host>,
     options: Options,
     shutdown: CancellationToken,
@@ -60,9 +64,11 @@ pub async fn run(
     host::FileChange::Folder(&options.state).apply()?;
     let objects = Objects(client);
     let runtime = tokio::runtime::Handle::current();
-    let cluster = Arc::new(cluster::Api { objects: objects.clone(), node: options.node.clone(), runtime });
+    let keys = NodeKeys { source: key_source, node: options.node.clone(), state: options.state.clone() };
+    let cluster =
+        Arc::new(cluster::Api { objects: objects.clone(), node: options.node.clone(), keys: keys.clone(), runtime });
     let steps = Arc::new(Steps { host, cluster, can: options.can, state: options.state.clone() });
-    let plugin = Plugin { steps, objects, locks: Locks::default(), options: Arc::new(options) };
+    let plugin = Plugin { steps, objects, keys, locks: Locks::default(), options: Arc::new(options) };
     plugin.thaw_all().await;
     let ended = tokio::select! {
         ended = server::serve(socket, Routes::new(NodeServer::new(plugin.clone())), Identity { has_metadata: false }) => ended,
@@ -77,6 +83,7 @@ pub async fn run(
 struct Plugin {
     steps: Arc<Steps>,
     objects: Objects,
+    keys: NodeKeys,
     locks: Locks,
     options: Arc<Options>,
 }
@@ -98,6 +105,8 @@ impl Plugin {
 
     async fn register(&self) -> Result<()> {
         let _turn = self.locks.take(&["the registration"]).await?;
+        // The controller plugin publishes volumes as soon as the registration exists, and their engines need the keys.
+        self.keys.current().await?;
         registration::register(&self.objects, &self.options.node, self.options.can).await
     }
 }

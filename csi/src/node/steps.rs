@@ -62,6 +62,7 @@ pub struct Stage {
 impl Stage {
     pub fn new(path: PathBuf, how: Use, context: &Map, secrets: &Map) -> Result<Self> {
         let Context { encrypted, mkfs_options } = Context::parse(context)?;
+        crate::mkfs::check_request(&how, &mkfs_options)?;
         Ok(Self { path, how, mkfs_options, passphrases: encrypted.then(|| Passphrases::of(secrets)).transpose()? })
     }
 }

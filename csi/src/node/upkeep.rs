@@ -11,15 +11,14 @@ use std::time::Duration;
 
 use addax_api::{ResourceExt, Volume};
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::Secret;
 use kube::runtime::{WatchStreamExt, watcher};
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::Status;
 
-use super::{Plugin, cluster, record};
+use super::{Plugin, record};
+use crate::Result;
 use crate::freeze::{self, Step};
 use crate::objects::Patience;
-use crate::{Result, registration};
 
 /// How often the kernel is asked for connections that do not serve.
 const LOOK: Duration = Duration::from_secs(1);
@@ -80,15 +79,17 @@ impl Plugin {
     }
 
     async fn follow_secret(&self) {
-        let name = registration::secret_name(&self.options.node);
-        let mut secrets = watcher::watch_object(self.objects.api::<Secret>(), &name).default_backoff().boxed();
-        while let Some(seen) = secrets.next().await {
-            match seen {
-                Ok(Some(secret)) => {
-                    logged("new keys", self.blocking(move |steps| steps.rekey(&cluster::keys_of(&secret)?)).await);
+        let mut known = None;
+        loop {
+            match logged("fetching host keys", self.keys.fetch(known.as_deref()).await) {
+                Some((version, keys)) if known.as_ref() != Some(&version) => {
+                    known = Some(version);
+                    logged("applying new host keys", self.blocking(move |steps| steps.rekey(&keys)).await);
+                    // The Secret is recreated after its Node was deleted, which deletes the registration too.
+                    self.register_at_last().await;
                 }
-                Ok(None) => self.register_at_last().await,
-                Err(error) => tracing::warn!(%error, "Secret {name} cannot be watched"),
+                Some(_) => {}
+                None => tokio::time::sleep(RETRY).await,
             }
         }
     }

@@ -15,10 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use crc_fast::{CrcAlgorithm, checksum};
-use ring::rand::SystemRandom;
+pub use nvme_auth::Key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -32,46 +29,9 @@ use crate::supervise::Plane;
 /// Begins the name of every key that is lent.
 const PREFIX: &str = "addax-key-";
 
-/// The text of a key.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Key(Zeroizing<String>);
-
-impl std::fmt::Debug for Key {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Key")
-    }
-}
-
-impl Key {
-    /// A new secret for DH-HMAC-CHAP (Base 2.0, 8.13.5.8).
-    ///
-    /// # Errors
-    /// When the system gives no random numbers.
-    pub fn new_dhchap() -> Result<Self, AgentError> {
-        Self::random("DHHC-1:00")
-    }
-
-    /// A new PSK for TLS, in the interchange format (TCP 1.0, 3.6.1.5).
-    ///
-    /// # Errors
-    /// When the system gives no random numbers.
-    pub fn new_psk() -> Result<Self, AgentError> {
-        Self::random("NVMeTLSkey-1:01")
-    }
-
-    fn random(kind: &str) -> Result<Self, AgentError> {
-        let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
-        let random = random.map_err(|_| AgentError::Internal("the system gives no random numbers".to_owned()))?;
-        let bytes = Zeroizing::new(random.expose());
-        let crc = checksum(CrcAlgorithm::Crc32IsoHdlc, &*bytes).to_le_bytes();
-        let both = Zeroizing::new([&bytes[..], &crc[..4]].concat());
-        Ok(Self(format!("{kind}:{}:", STANDARD.encode(&*both)).into()))
-    }
-
-    /// For those who have to know it.
-    pub fn text(&self) -> &str {
-        &self.0
+impl From<nvme_auth::RandomError> for AgentError {
+    fn from(error: nvme_auth::RandomError) -> Self {
+        Self::Internal(error.to_string())
     }
 }
 
@@ -109,7 +69,7 @@ impl Keys {
     pub fn parse(keys: pb::Keys) -> Result<Self, AgentError> {
         let key = |text: String| {
             let text = Zeroizing::new(text);
-            Some(text.trim()).filter(|text| !text.is_empty()).map(|text| Key(text.to_owned().into()))
+            Some(text.trim()).filter(|text| !text.is_empty()).map(Key::new)
         };
         let keys = Self { dhchap: key(keys.dhchap), dhchap_ctrlr: key(keys.dhchap_ctrlr), psk: key(keys.psk) };
         let invalid = |field, allowed: String| AgentError::Invalid { field, value: "not shown".to_owned(), allowed };

@@ -46,7 +46,6 @@ pub mod rpc;
 pub mod server;
 pub mod state;
 pub mod supervise;
-pub mod tls;
 
 #[cfg(test)]
 pub(crate) mod fake_plane;

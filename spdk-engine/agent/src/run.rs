@@ -5,13 +5,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_credentials::Identity;
+use addax_credentials::tls::{TlsError, TlsFiles};
+use addax_listener::http::serve_connection;
 use addax_proto::engine_v1 as pb;
+use axum::middleware::from_fn_with_state;
 use pb::event::Object;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
+use tonic::service::Routes;
 
 use crate::arbiter::{Arbiter, KubeArbiter};
 use crate::diagnose::Whereabouts;
@@ -21,15 +24,15 @@ use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
 use crate::machine::Machine;
 use crate::replica::{ReplicaContext, Replicas};
-use crate::server::Services;
+use crate::server::authorize::authorize;
+use crate::server::{Declarations, Services};
 use crate::state::{DiskStore, EngineStore, reserve};
 use crate::supervise::images::Images;
 use crate::supervise::isolated::Isolator;
 use crate::supervise::{self, PlaneStatus, Supervision};
-use crate::tls::{TlsError, TlsFiles};
 
-/// How long calls under way may take when the agent ends.
-const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
+/// Maximum number of authenticated connections: one from each other agent, and a few from managers.
+const CONNECTIONS_MAX: usize = 2048;
 
 /// The option to wait for [`crate::rpc::Client::framework_start_init`].
 const WAIT_FOR_RPC: &str = "--wait-for-rpc";
@@ -109,9 +112,9 @@ pub enum RunError {
     /// Certificates.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The server ended.
-    #[error("the gRPC server: {0}")]
-    Server(#[from] tonic::transport::Error),
+    /// The certificates are invalid.
+    #[error(transparent)]
+    Certificates(#[from] addax_listener::tls::TlsError),
     /// Something else.
     #[error(transparent)]
     Agent(#[from] AgentError),
@@ -134,7 +137,9 @@ impl Agent {
     /// # Errors
     /// See [`RunError`].
     pub async fn run(config: AgentConfig, client: kube::Client, shutdown: CancellationToken) -> Result<(), RunError> {
-        Self::start(config, Arc::new(KubeArbiter::new(client)), &shutdown).await?.serve(shutdown).await
+        let mut agent = Self::start(config, Arc::new(KubeArbiter::new(client.clone())), &shutdown).await?;
+        agent.services.declarations = Some(Declarations { client, node: agent.config.node.clone() });
+        agent.serve(shutdown).await
     }
 
     /// Starts all parts: the data plane, replicas, engines; and opens the listener. Calls are answered once
@@ -223,8 +228,17 @@ impl Agent {
             shutdown.clone(),
         ));
         let whereabouts = Whereabouts { node: config.node.clone(), runtime_dir, socket: data.rpc_socket.clone() };
-        let services =
-            Services { disks, replicas, engines, hub, rebuild_limit, images, whereabouts, shutdown: shutdown.clone() };
+        let services = Services {
+            disks,
+            replicas,
+            engines,
+            hub,
+            rebuild_limit,
+            images,
+            whereabouts,
+            declarations: None,
+            shutdown: shutdown.clone(),
+        };
         Ok(Self { config, listener, services, plane, shutdown })
     }
 
@@ -250,31 +264,40 @@ impl Agent {
         let (health, health_service) = tonic_health::server::health_reporter();
         health.set_serving::<pb::events_server::EventsServer<Services>>().await;
         tokio::spawn(tell_health(health, plane, parts.clone()));
-        let mut server = Server::builder().http2_keepalive_interval(Some(Duration::from_secs(20)));
-        if let Some(tls) = &config.tls {
-            server = server.tls_config(tls.server()?)?;
-        } else {
-            tracing::warn!("the agent speaks plain gRPC: anybody who reaches it can do anything");
+        let tls = config.tls.as_ref().map(|files| Ok::<_, RunError>(files.read()?.acceptor()?)).transpose()?;
+        if tls.is_none() {
+            tracing::warn!("the agent serves gRPC without TLS, so every client has full access");
         }
-        let router = server
-            .add_service(health_service)
+        let router = Routes::new(health_service)
             .add_service(pb::disks_server::DisksServer::new(services.clone()))
             .add_service(pb::replicas_server::ReplicasServer::new(services.clone()))
             .add_service(pb::engines_server::EnginesServer::new(services.clone()))
             .add_service(pb::data_planes_server::DataPlanesServer::new(services.clone()))
-            .add_service(pb::events_server::EventsServer::new(services));
+            .add_service(pb::events_server::EventsServer::new(services))
+            .into_axum_router()
+            .layer(from_fn_with_state(config.node.clone(), authorize));
         let address = listener.local_addr().unwrap_or(config.listen);
         tracing::info!(node = %config.node, %address, "the agent is up");
-        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-        // Streams end with `parts`, a child of this token; calls get a moment.
-        let serving = router.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned());
-        tokio::pin!(serving);
-        let result = tokio::select! {
-            result = &mut serving => result,
-            () = async { shutdown.cancelled().await; tokio::time::sleep(DRAIN_DEADLINE).await } => Ok(()),
-        };
+        // Watch streams end with `parts`, a child of this token, so that the connections can drain.
+        addax_listener::serve(listener, CONNECTIONS_MAX, &shutdown, |stream, handshake| {
+            let (tls, router, shutdown) = (tls.clone(), router.clone(), shutdown.clone());
+            let prepare = move |caller: Option<Identity>| {
+                handshake.complete();
+                move |extensions: &mut axum::http::Extensions| drop(extensions.insert(caller.clone()))
+            };
+            async move {
+                let Some(tls) = tls else {
+                    return serve_connection(stream, router, &shutdown, prepare(Some(Identity::Admin))).await;
+                };
+                let stream = tls.accept(stream).await?;
+                let chain = stream.get_ref().1.peer_certificates();
+                let caller = chain.and_then(|chain| Identity::from_certificate(chain.first()?));
+                serve_connection(stream, router, &shutdown, prepare(caller)).await
+            }
+        })
+        .await;
         parts.cancel();
-        Ok(result?)
+        Ok(())
     }
 }
 

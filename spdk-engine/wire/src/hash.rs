@@ -15,6 +15,11 @@
 //!
 //! A namespace that takes it says so in the vendor-specific bytes of Identify Namespace: [`ANNOUNCED`] at byte 384, and most
 //! bytes of one command's range as 32 bits at byte 392. A target of another make leaves these zero.
+//!
+//! *Holes.* Such a namespace also takes a hint in Write Zeroes, whose 16-bit length would otherwise cost a command for every few
+//! MiB of an empty range. Command Dword 2, which is unused without protection information, holds a number of blocks that follow the
+//! command's range. Dword 0 of a successful completion reports how many of them, from the first on, are unallocated and read as
+//! zeroes. Zero is always a valid result, and it is what a target that ignores the hint returns.
 
 use crate::{Sgl, Sqe, Status};
 

@@ -101,7 +101,7 @@ impl Cluster {
             tls: Some(self.tls.clone()),
             namespace: addax_api::NAMESPACE.to_owned(),
             metrics: None,
-            webhook: None,
+            controller: None,
         };
         RunningManager::start(self.config.clone(), &self.link, config).unwrap()
     }

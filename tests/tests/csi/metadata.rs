@@ -50,7 +50,10 @@ fn told(capacity: i64, messages: &[&[(i64, i64)]]) -> Told {
 
 /// Writes one block at each of these MiB of the volume.
 fn write(of: &Orchestrator, volume: &str, places: &[u64]) {
-    let found = of.cluster.json(&["volume", "attach", volume, "--node", "node-1", "--host-nqn", HOST_NQN]).unwrap();
+    let found = of
+        .cluster
+        .json(&["volume", "attach", volume, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"])
+        .unwrap();
     let address = format!("{}:{}", found[0]["traddr"].as_str().unwrap(), found[0]["trsvcid"]);
     let mut disk = Namespace::connect_at(address.parse().unwrap(), found[0]["nqn"].as_str().unwrap(), 1).unwrap();
     let block = vec![7; disk.block_size()];

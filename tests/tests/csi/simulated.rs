@@ -35,7 +35,9 @@ fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, A
     of.runtime.spawn(async move {
         let file = Kubeconfig::read_from(kubeconfig).unwrap();
         let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await.unwrap();
-        node::run(&socket, config.try_into().unwrap(), host, options, CancellationToken::new()).await.unwrap();
+        let client = kube::Client::try_from(config).unwrap();
+        let keys = addax_credentials::host_keys::KeySource::Secrets(client.clone());
+        node::run(&socket, client, keys, host, options, CancellationToken::new()).await.unwrap();
     });
     (of.kubelet(&endpoint, &state), machine)
 }

@@ -40,7 +40,7 @@ fn manager_behind(link: &Link, cluster: &LocalCluster, objects: &Objects, node: 
         tls: Some(tls),
         namespace,
         metrics: None,
-        webhook: None,
+        controller: None,
     };
     RunningManager::start(objects.config.clone(), link, config).unwrap()
 }

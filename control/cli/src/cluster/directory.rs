@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -19,16 +19,18 @@ use super::layout::{CLUSTER_FILE, Cluster};
 /// How long a command waits for another one on the same directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The paths that Addax creates. `@` stands for a node's name, `#` for a number, and a final `*` for any text.
+/// The paths that Addax creates. `@` stands for a node's name, `#` for a number, `%` for any text without a slash, and a final
+/// `*` for any text. A path with a final slash matches only a directory.
 const OWN_PATHS: &[&str] = &[
     "{cluster,kubeconfig}.part",
     "kubeconfig",
     "{api,log,nodes,pki,run}",
     "api/objects.log{,.copy}{,.new,.lock,.damaged-#}",
+    "keys/{,%/,%/%.{dhchapKey,dhchapCtrlrKey,psk,part}}",
     "log/{apiserver,@-agent,@-manager}.log",
     "pki/{ca,admin,apiserver,@}.{crt,key,part}",
     "run/{apiserver,@-agent,@-manager}.{pid,part}",
-    "run/{,#-}@.sock{,.lock}",
+    "run/{,#-}@.{sock,sock.lock,%.nbd,%.vhost}",
     "nodes/@{,/agent,/disks}",
     "nodes/@/disks/{disk-1,.disk-1.addax-new}",
     "nodes/@/agent/data-plane.{pid,pid.new,log,log.1}",
@@ -68,6 +70,26 @@ pub async fn lock(dir: &Path, quiet: bool) -> Result<Option<File>> {
     }
 }
 
+/// Makes an empty directory private, and refuses one in which another user could replace the cluster's files.
+///
+/// A directory with other contents keeps its mode, because those contents may be shared on purpose.
+pub fn make_private(dir: &Path) -> Result<()> {
+    let (name, metadata) = (dir.display(), fs::metadata(dir)?);
+    let owner = metadata.uid();
+    ensure!(
+        owner == 0 || owner == nix::unistd::geteuid().as_raw(),
+        "{name} belongs to user {owner}, who could replace the cluster's files; run as that user, or choose another --dir"
+    );
+    if fs::read_dir(dir)?.next().is_none() && fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).is_ok() {
+        return Ok(());
+    }
+    ensure!(
+        metadata.mode() & 0o002 == 0,
+        "every user can write to {name}, and could replace the cluster's files; run `chmod o-w {name}`, or choose another --dir"
+    );
+    Ok(())
+}
+
 /// The names of a cluster's files, relative to its directory.
 fn own_paths(cluster: &Cluster) -> Result<Regex> {
     let nodes: Vec<_> = cluster.nodes.iter().map(|node| regex::escape(&node.name)).collect();
@@ -77,6 +99,7 @@ fn own_paths(cluster: &Cluster) -> Result<Regex> {
         ',' => "|".to_owned(),
         '.' => r"\.".to_owned(),
         '#' => "[0-9]+".to_owned(),
+        '%' => "[^/]+".to_owned(),
         '*' => ".*".to_owned(),
         '@' => format!("({})", nodes.join("|")),
         other => other.to_string(),
@@ -109,7 +132,9 @@ impl Contents {
         for entry in fs::read_dir(root.join(dir))? {
             let entry = entry?;
             let (path, type_) = (dir.join(entry.file_name()), entry.file_type()?);
-            if !own.is_match(&path.to_string_lossy()) || type_.is_symlink() || is_mount_point(&entry.path(), mounts) {
+            let name = path.to_string_lossy();
+            let is_own = own.is_match(&name) || (type_.is_dir() && own.is_match(&format!("{name}/")));
+            if !is_own || type_.is_symlink() || is_mount_point(&entry.path(), mounts) {
                 self.foreign.push(path);
                 continue;
             }
@@ -190,6 +215,16 @@ mod tests {
         assert!(before.iter().chain(&added).all(|file| dir.join(file).exists()));
         assert!(own.iter().chain(&["pki", "run"]).all(|file| !dir.join(file).exists()));
         assert!(dir.join("nodes/node-3/disks/disk-1").exists() && dir.join("nodes/node-4/disks/disk-1").exists());
+    }
+
+    #[test]
+    fn only_key_files_are_deleted_from_the_key_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = [CLUSTER_FILE, "keys/v/nqn.a:b.dhchapKey", "keys/w/nqn.a:b.psk", "keys/w/.tmpAbc123.part"];
+        let added = ["keys/id_ed25519", "keys/v/notes"];
+        create(dir.path(), &[&own[..], &added].concat());
+        assert_eq!(delete(dir.path(), &Cluster::plan(1, 14420, 1 << 30).unwrap()).unwrap(), added.map(Path::new));
+        assert!(own.iter().chain(&["keys/w"]).all(|file| !dir.path().join(file).exists()));
     }
 
     #[test]

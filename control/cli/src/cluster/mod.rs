@@ -71,6 +71,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
             break (lock, is_new);
         }
     };
+    directory::make_private(layout.dir())?;
     let mut cluster = match layout.load()? {
         Some(cluster) => {
             let (dir, nodes) = (layout.dir().display(), cluster.nodes.len());

@@ -6,10 +6,12 @@
 
 use std::fs;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use addax_manager::webhook::certificate::is_valid_at;
-use anyhow::{Context, Result};
+use addax_credentials::Identity;
+use addax_credentials::tls::TlsFiles;
+use addax_credentials::validity::is_valid_at;
+use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -23,24 +25,12 @@ use super::layout::write_durable;
 /// Common name of the CA.
 const CA_NAME: &str = "addax local authority";
 
-/// Paths of one party's certificate.
-#[derive(Debug, Clone)]
-pub struct Identity {
-    pub ca: PathBuf,
-    pub cert: PathBuf,
-    pub key: PathBuf,
-}
-
-impl Identity {
-    /// The party's files in the folder.
-    pub fn of(pki: &Path, party: &str) -> Self {
-        Self { ca: pki.join("ca.crt"), cert: pki.join(format!("{party}.crt")), key: pki.join(format!("{party}.key")) }
-    }
-
-    /// The three texts: authority, certificate, key.
-    pub fn read(&self) -> Result<(String, String, String)> {
-        let read = |path: &Path| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
-        Ok((read(&self.ca)?, read(&self.cert)?, read(&self.key)?))
+/// The identity of a certificate's holder, by the name of its files. The API server has none.
+fn identity(party: &str) -> Option<Identity> {
+    match party {
+        "apiserver" => None,
+        "admin" => Some(Identity::Admin),
+        node => Some(Identity::Host(node.to_owned())),
     }
 }
 
@@ -58,10 +48,10 @@ pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
     let key = KeyPair::from_pem(&fs::read_to_string(&ca_key)?).context("the authority's key is damaged")?;
     let issuer = Issuer::from_ca_cert_pem(&ca_pem, key).context("the authority's certificate is damaged")?;
     for (party, addresses) in parties {
-        let identity = Identity::of(pki, party);
-        if verify(&identity).is_err() {
-            is_replaced |= identity.cert.exists();
-            make_party(&identity, party, addresses, &issuer)?;
+        let files = TlsFiles::named(pki, party);
+        if verify(&files, party).is_err() {
+            is_replaced |= files.cert.exists();
+            make_party(&files, party, addresses, &issuer)?;
         }
     }
     Ok(is_replaced)
@@ -74,13 +64,15 @@ pub fn is_local(pki: &Path) -> bool {
 }
 
 /// Checks a certificate as a peer would now.
-fn verify(identity: &Identity) -> Result<()> {
-    let (ca, cert, _) = identity.read()?;
+fn verify(files: &TlsFiles, party: &str) -> Result<()> {
+    let tls = files.read()?;
+    let certificate = CertificateDer::from_pem_slice(tls.cert_pem.as_bytes())?;
+    ensure!(Identity::from_certificate(&certificate) == identity(party), "the certificate has another identity");
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(ca.as_bytes())?)?;
+    roots.add(CertificateDer::from_pem_slice(tls.ca_pem.as_bytes())?)?;
     let provider = rustls::crypto::ring::default_provider().into();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build()?;
-    verifier.verify_client_cert(&CertificateDer::from_pem_slice(cert.as_bytes())?, &[], UnixTime::now())?;
+    verifier.verify_client_cert(&certificate, &[], UnixTime::now())?;
     Ok(())
 }
 
@@ -99,34 +91,36 @@ fn make_ca(cert: &Path, key: &Path) -> Result<()> {
     let pair = KeyPair::generate()?;
     let made = params.self_signed(&pair)?;
     write_durable(key, pair.serialize_pem().as_bytes(), 0o600)?;
-    write_durable(cert, made.pem().as_bytes(), 0o644)
+    write_durable(cert, made.pem().as_bytes(), 0o600)
 }
 
-fn make_party(identity: &Identity, party: &str, addresses: &[IpAddr], issuer: &Issuer<'_, KeyPair>) -> Result<()> {
+fn make_party(files: &TlsFiles, party: &str, addresses: &[IpAddr], issuer: &Issuer<'_, KeyPair>) -> Result<()> {
     let mut params = always_valid(vec![party.to_owned()])?;
-    params.distinguished_name.push(DnType::CommonName, party);
+    params
+        .distinguished_name
+        .push(DnType::CommonName, identity(party).map_or(party.to_owned(), |name| name.to_string()));
     params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let pair = KeyPair::generate()?;
     let made = params.signed_by(&pair, issuer)?;
-    write_durable(&identity.key, pair.serialize_pem().as_bytes(), 0o600)?;
-    write_durable(&identity.cert, made.pem().as_bytes(), 0o644)
+    write_durable(&files.key, pair.serialize_pem().as_bytes(), 0o600)?;
+    write_durable(&files.cert, made.pem().as_bytes(), 0o600)
 }
 
 /// A kubeconfig for `party`, with everything in it.
 pub fn kubeconfig(pki: &Path, party: &str, url: &str) -> Result<String> {
     use base64::Engine;
     let encode = |text: String| base64::engine::general_purpose::STANDARD.encode(text);
-    let (ca, cert, key) = Identity::of(pki, party).read()?;
+    let tls = TlsFiles::named(pki, party).read()?;
     Ok(format!(
         "apiVersion: v1\nkind: Config\ncurrent-context: addax\nclusters:\n- name: addax\n  cluster:\n    server: {url}\n    \
          certificate-authority-data: {}\nusers:\n- name: {party}\n  user:\n    client-certificate-data: {}\n    \
          client-key-data: {}\ncontexts:\n- name: addax\n  context:\n    cluster: addax\n    user: {party}\n    \
          namespace: {}\n",
-        encode(ca),
-        encode(cert),
-        encode(key),
+        encode(tls.ca_pem),
+        encode(tls.cert_pem),
+        encode(tls.key_pem),
         addax_api::NAMESPACE
     ))
 }
@@ -139,17 +133,17 @@ mod tests {
     #[test]
     fn certificates_that_are_not_yet_valid_are_replaced_and_new_ones_are_valid_at_any_time() {
         let (dir, parties) = (tempfile::tempdir().unwrap(), [("admin".to_owned(), vec![])]);
-        let identity = Identity::of(dir.path(), "admin");
+        let identity = TlsFiles::named(dir.path(), "admin");
         assert!(!ensure(dir.path(), &parties).unwrap());
         for file in [&identity.cert, &identity.ca] {
             let key =
                 |file: &Path| KeyPair::from_pem(&fs::read_to_string(file.with_extension("key")).unwrap()).unwrap();
-            let issuer = Issuer::from_ca_cert_pem(&identity.read().unwrap().0, key(&identity.ca)).unwrap();
+            let issuer = Issuer::from_ca_cert_pem(&identity.read().unwrap().ca_pem, key(&identity.ca)).unwrap();
             let mut params = CertificateParams::default();
             params.not_before = rcgen::date_time_ymd(4000, 1, 1);
             fs::write(file, params.signed_by(&key(file), &issuer).unwrap().pem()).unwrap();
             assert!(ensure(dir.path(), &parties).unwrap());
-            verify(&identity).unwrap();
+            verify(&identity, "admin").unwrap();
             for time in [Timestamp::UNIX_EPOCH, "3000-01-01T00:00:00Z".parse().unwrap()] {
                 assert!(is_valid_at(&fs::read_to_string(file).unwrap(), time));
             }
@@ -161,9 +155,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let parties = [("admin".to_owned(), vec![]), ("node-1".to_owned(), vec!["127.0.0.1".parse().unwrap()])];
         ensure(dir.path(), &parties).unwrap();
-        let first = Identity::of(dir.path(), "node-1").read().unwrap();
+        let first = TlsFiles::named(dir.path(), "node-1").read().unwrap();
         ensure(dir.path(), &parties).unwrap();
-        assert_eq!(first, Identity::of(dir.path(), "node-1").read().unwrap());
+        assert_eq!(first, TlsFiles::named(dir.path(), "node-1").read().unwrap());
         let mode = fs::metadata(dir.path().join("node-1.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o077, 0);
         assert!(

@@ -8,6 +8,7 @@ use addax_api::Node;
 use addax_proto::engine_v1 as pb;
 use anyhow::{Context, Result};
 use kube::{Client, ResourceExt, api::ListParams};
+use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -34,6 +35,9 @@ pub struct TopArgs {
     /// Lines of a table.
     #[arg(long, default_value_t = 30)]
     lines: usize,
+    /// CA certificate for metrics that are served with TLS. Their certificate must have the name addax-metrics.addax-system.svc.
+    #[arg(long, value_name = "FILE")]
+    metrics_ca: Option<std::path::PathBuf>,
 }
 
 #[derive(Debug, Serialize)]
@@ -90,19 +94,29 @@ impl Rate {
 
 type Sample = (Instant, pb::GetIoStatsResponse);
 
-async fn sample(node: &Node) -> Result<Sample> {
+async fn sample(node: &Node, args: &TopArgs) -> Result<Sample> {
     let address = node.status.as_ref().map(|status| &status.metrics_address).filter(|address| !address.is_empty());
-    let url = format!("http://{}", address.context("its manager serves no metrics")?);
+    let address = address.context("its manager serves no metrics")?;
+    let url = if address.starts_with("https://") { address.clone() } else { format!("http://{address}") };
     let mut config = kube::Config::new(url.parse()?);
+    config.tls_server_name = Some(format!("addax-metrics.{}.svc", addax_api::NAMESPACE));
+    if let Some(file) = &args.metrics_ca {
+        let read = CertificateDer::pem_file_iter(file).and_then(|all| all.map(|der| Ok(der?.to_vec())).collect());
+        config.root_cert = Some(read.with_context(|| format!("cannot read --metrics-ca {}", file.display()))?);
+    }
     config.default_retry = false;
     let client = Client::try_from(config)?;
     let answer = tokio::time::timeout(DEADLINE, client.request(http::Request::get("/io").body(Vec::new())?)).await;
     Ok((Instant::now(), answer.context(url)?.map_err(api_error)?))
 }
 
-async fn sample_all(client: &Client) -> Result<BTreeMap<String, Result<Sample>>> {
+async fn sample_all(client: &Client, args: &TopArgs) -> Result<BTreeMap<String, Result<Sample>>> {
     let nodes = api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?;
-    Ok(nodes.iter().map(ResourceExt::name_any).zip(futures::future::join_all(nodes.iter().map(sample)).await).collect())
+    Ok(nodes
+        .iter()
+        .map(ResourceExt::name_any)
+        .zip(futures::future::join_all(nodes.iter().map(|node| sample(node, args))).await)
+        .collect())
 }
 
 fn rows(args: &TopArgs, node: &str, (then, old): &Sample, (now, new): &Sample) -> Vec<Row> {
@@ -123,10 +137,10 @@ fn rows(args: &TopArgs, node: &str, (then, old): &Sample, (now, new): &Sample) -
 }
 
 pub async fn run(client: &Client, args: &TopArgs, format: Format) -> Result<()> {
-    let mut old = sample_all(client).await?;
+    let mut old = sample_all(client, args).await?;
     for _ in 0..args.count.unwrap_or(u64::MAX) {
         tokio::time::sleep(Duration::from_secs(args.interval)).await;
-        let new = sample_all(client).await?;
+        let new = sample_all(client, args).await?;
         if format == Format::Table && args.count != Some(1) && std::io::stdout().is_terminal() {
             print!("\x1b[H\x1b[2J");
         }

@@ -21,10 +21,11 @@ use jiff::Timestamp;
 use pb::data_planes_client::DataPlanesClient;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::datastore::{AgentInstance, Datastore, Refusal};
+use crate::tls::TlsFiles;
 
 /// Longest time for a connection to be made.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
@@ -38,7 +39,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(crate) struct Agents {
     store: Arc<Datastore>,
-    tls: Option<ClientTlsConfig>,
+    tls: Option<TlsFiles>,
     open: Mutex<HashMap<String, Open>>,
 }
 
@@ -76,9 +77,9 @@ pub(crate) enum CallError {
 
 impl Agents {
     /// Checks the certificates; connects to nobody yet.
-    pub(crate) fn new(store: Arc<Datastore>, tls: Option<ClientTlsConfig>) -> Result<Self, tonic::transport::Error> {
+    pub(crate) fn new(store: Arc<Datastore>, tls: Option<TlsFiles>) -> Result<Self, tonic::transport::Error> {
         let agents = Self { store, tls, open: Mutex::default() };
-        agents.endpoint("127.0.0.1:1")?;
+        agents.endpoint("node", "127.0.0.1:1")?;
         Ok(agents)
     }
 
@@ -110,7 +111,7 @@ impl Agents {
             if open.contains_key(node) {
                 continue;
             }
-            let channel = match self.endpoint(address) {
+            let channel = match self.endpoint(node, address) {
                 Ok(endpoint) => endpoint.connect_lazy(),
                 Err(error) => {
                     tracing::error!(node, address, %error, "the agent's address cannot be used");
@@ -164,7 +165,7 @@ impl Agents {
             .ok_or_else(|| CallError::NotConnected { node: node.to_owned() })
     }
 
-    fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
+    fn endpoint(&self, node: &str, address: &str) -> Result<Endpoint, tonic::transport::Error> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?
             .connect_timeout(CONNECT_DEADLINE)
@@ -172,7 +173,7 @@ impl Agents {
             .keep_alive_timeout(PROBE_DEADLINE)
             .tcp_nodelay(true);
         match &self.tls {
-            Some(tls) => endpoint.tls_config(tls.clone()),
+            Some(tls) => endpoint.tls_config(tls.client(node)),
             None => Ok(endpoint),
         }
     }

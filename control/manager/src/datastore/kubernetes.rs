@@ -22,7 +22,7 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Datastore, secrets, watch};
+use super::{Datastore, watch};
 
 /// The taint by which Kubernetes gives a node's pods and volumes up, and the value that says that a manager has put it there.
 pub(crate) const OUT_OF_SERVICE: (&str, &str) = ("node.kubernetes.io/out-of-service", "addax");
@@ -137,7 +137,7 @@ pub(crate) async fn run(store: Arc<Datastore>, client: Client) {
                 keys
             });
         });
-    tokio::join!(settings, volumes, follow_owned(&store, &client), secrets::follow_needed(&store, &client));
+    tokio::join!(settings, volumes, follow_owned(&store, &client));
 }
 
 async fn follow_owned(store: &Arc<Datastore>, client: &Client) {

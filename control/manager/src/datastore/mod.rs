@@ -22,7 +22,7 @@ mod kinds;
 pub(crate) mod kubernetes;
 mod leases;
 mod objects;
-mod secrets;
+pub(crate) mod secrets;
 pub(crate) mod watch;
 
 use std::collections::{BTreeMap, HashMap};
@@ -52,7 +52,7 @@ pub struct Datastore {
     /// A Node has changed.
     pub(crate) nodes_changed: Notify,
     /// An Engine has changed.
-    engines_changed: Notify,
+    attachments_changed: Notify,
     /// A lease has come to life.
     pub(crate) leases_changed: Notify,
     /// Watches have told nothing for too long: they begin anew.
@@ -89,7 +89,7 @@ impl Datastore {
             queues: Kind::ALL.into_iter().map(|kind| (kind, Queue::default())).collect(),
             agents_changed: Notify::new(),
             nodes_changed: Notify::new(),
-            engines_changed: Notify::new(),
+            attachments_changed: Notify::new(),
             leases_changed: Notify::new(),
             watches_stale: Notify::new(),
             counters: Counters::default(),

@@ -170,7 +170,7 @@ impl Datastore {
         match K::KIND {
             Kind::InstanceManager => self.agents_changed.notify_one(),
             Kind::Node => self.nodes_changed.notify_one(),
-            Kind::Engine => self.engines_changed.notify_one(),
+            Kind::Engine | Kind::VolumeAttachment => self.attachments_changed.notify_one(),
             _ => {}
         }
     }

@@ -1,78 +1,126 @@
-//! The Secrets of the hosts of this node's engines, each watched by its name: no other one is ever read.
+//! The host keys that this node needs: those of its engines, and those of volumes that can fail over to it.
 //!
-//! *Invariant.* Plans see their versions alone. Keys are kept beside the snapshot, and leave this process only for the node's agent.
+//! *Invariant.* Plans see only the versions of Secrets. The keys are stored alongside the cache, and leave this process only for
+//! the node's agent.
+//!
+//! *Failures.* While the source is unavailable, the last keys remain in use.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use addax_api::NAMESPACE;
-use addax_api::access::{ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK};
+use addax_api::kubernetes::csi_object_name;
+use addax_api::{Engine, Volume, VolumeAttachment};
+use addax_credentials::host_keys::KeySource;
+use addax_plan::observed::Observed;
 use addax_plan::related;
 use addax_proto::engine_v1 as pb;
-use k8s_openapi::ByteString;
-use k8s_openapi::api::core::v1::Secret;
-use kube::api::DynamicObject;
-use kube::{Client, ResourceExt};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::Datastore;
-use super::kubernetes::{Foreign, named};
+use crate::queue::delay;
+
+/// Number of failures at which the backoff stops growing, so that attachments continue soon after the source is back.
+const BACKOFF_STEPS: u32 = 10;
 
 impl Datastore {
-    /// A host's Secret as it is known now, for its agent.
+    /// The last known contents of a host's Secret, for the agent.
     pub(crate) fn host_secret(&self, host: String, name: String) -> pb::HostSecret {
         let state = self.lock();
         let version = state.observed.kubernetes.secrets.get(&name).cloned().unwrap_or_default();
         pb::HostSecret { keys: state.keys.get(&name).cloned(), host, name, version }
     }
 
-    fn secret_seen(&self, name: &str, (version, keys): (String, pb::Keys)) {
+    fn secret_seen(&self, pb::HostSecret { name, version, keys, .. }: pb::HostSecret) {
         let engines = {
             let mut state = self.lock();
-            state.keys.insert(name.to_owned(), keys);
-            state.observed.kubernetes.secrets.insert(name.to_owned(), version);
-            related::of_secret(&state.observed, name)
+            state.keys.insert(name.clone(), keys.unwrap_or_default());
+            state.observed.kubernetes.secrets.insert(name.clone(), version);
+            related::of_secret(&state.observed, &name)
         };
         self.wake(engines);
     }
 }
 
-/// Runs until it is dropped.
-pub(super) async fn follow_needed(store: &Arc<Datastore>, client: &Client) {
+/// The Secrets that `node` needs for one volume, given that volume's objects.
+///
+/// A node with an attachment ticket needs them before it has the engine, so that a failover works while the cluster controller is down.
+pub(crate) fn needed_on_node<'a>(
+    node: &'a str,
+    engine: Option<&'a Engine>,
+    volume: Option<&'a Volume>,
+    attachment: Option<&'a VolumeAttachment>,
+) -> impl Iterator<Item = &'a String> {
+    let of_engine =
+        engine.filter(|engine| engine.spec.node_id == node).map(|engine| engine.spec.terms.host_secrets.values());
+    let tickets = attachment.into_iter().flat_map(|attachment| attachment.spec.tickets.values());
+    let of_tickets = tickets.filter(move |ticket| ticket.node_id == node).flat_map(move |ticket| {
+        volume.into_iter().flat_map(|volume| volume.spec.host_secrets.values()).chain([&ticket.parameters.host_secret])
+    });
+    of_engine.into_iter().flatten().chain(of_tickets).filter(|name| !name.is_empty())
+}
+
+/// The names of the needed Secrets, each with one volume that uses it.
+fn needed(observed: &Observed, source: &KeySource) -> BTreeMap<String, String> {
+    let node = observed.this_node.name.as_str();
+    let mut needed = BTreeMap::new();
+    for engine in observed.engines.on_node(node) {
+        let names = needed_on_node(node, Some(engine), None, None);
+        needed.extend(names.map(|name| (name.clone(), engine.spec.volume_name.clone())));
+    }
+    // A manager that reads Secrets directly can always do so when it is able to start an engine.
+    if let KeySource::Controller(_) = source {
+        let has_ticket =
+            |attachment: &VolumeAttachment| attachment.spec.tickets.values().any(|ticket| ticket.node_id == node);
+        for (volume, attachment) in observed.attachments.entries().filter(|(_, attachment)| has_ticket(attachment)) {
+            let names = needed_on_node(node, None, observed.volumes.get(volume), Some(attachment));
+            needed.extend(names.map(|name| (name.clone(), volume.to_owned())));
+        }
+        needed.insert(csi_object_name(node), String::new());
+    }
+    needed
+}
+
+/// Runs until the future is dropped.
+pub(crate) async fn follow_needed(store: Arc<Datastore>, source: KeySource) {
     let mut followed = BTreeMap::new();
     loop {
-        let needed: BTreeSet<String> = store.read(|observed| {
-            let engines = observed.engines.on_node(&observed.this_node.name);
-            engines.flat_map(|engine| engine.spec.terms.host_secrets.values()).cloned().collect()
-        });
-        followed.retain(|name, _| needed.contains(name));
+        let needed = store.read(|observed| needed(observed, &source));
+        followed.retain(|(name, volume), _| needed.get(name) == Some(volume));
         {
             let mut state = store.lock();
-            state.keys.retain(|name, _| needed.contains(name));
-            state.observed.kubernetes.secrets.retain(|name, _| needed.contains(name));
+            state.keys.retain(|name, _| needed.contains_key(name));
+            state.observed.kubernetes.secrets.retain(|name, _| needed.contains_key(name));
         }
-        for name in needed {
-            followed
-                .entry(name.clone())
-                .or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(follow(store.clone(), client.clone(), name))));
+        for key in needed {
+            followed.entry(key).or_insert_with_key(|key| {
+                AbortOnDropHandle::new(tokio::spawn(follow(store.clone(), source.clone(), key.clone())))
+            });
         }
-        store.engines_changed.notified().await;
+        store.attachments_changed.notified().await;
     }
 }
 
-async fn follow(store: Arc<Datastore>, client: Client, name: String) {
-    let tell = |all: &BTreeMap<String, (String, pb::Keys)>| {
-        store.secret_seen(&name, all.values().next().cloned().unwrap_or_default())
-    };
-    Foreign::of::<Secret>(&client, Some(NAMESPACE)).follow(&store, named(&name), keys, tell).await;
-}
-
-fn keys(secret: &DynamicObject) -> Option<(String, pb::Keys)> {
-    let entry = |name: &str| {
-        let bytes = serde_json::from_value::<ByteString>(secret.data["data"][name].clone()).unwrap_or_default();
-        String::from_utf8_lossy(&bytes.0).into_owned()
-    };
-    let keys = pb::Keys { dhchap: entry(ENTRY_DHCHAP), dhchap_ctrlr: entry(ENTRY_DHCHAP_CTRLR), psk: entry(ENTRY_PSK) };
-    // With the uid: the versions of an API server that was restored come again.
-    Some((format!("{}/{}", secret.uid()?, secret.resource_version()?), keys))
+async fn follow(store: Arc<Datastore>, source: KeySource, (name, volume): (String, String)) {
+    let (mut known, mut failures) = (None, 0);
+    loop {
+        let result = tokio::select! {
+            result = source.get(&name, &volume, known.as_deref()) => result,
+            () = store.watches_stale.notified() => continue,
+        };
+        match result {
+            Ok(secret) => {
+                failures = 0;
+                if known.replace(secret.version.clone()).as_ref() != Some(&secret.version) {
+                    store.secret_seen(secret);
+                }
+            }
+            Err(error) => {
+                if failures == 0 {
+                    tracing::warn!(secret = name, volume, %error, "cannot get host keys; retrying");
+                }
+                failures = BACKOFF_STEPS.min(failures + 1);
+                tokio::time::sleep(delay(failures)).await;
+            }
+        }
+    }
 }

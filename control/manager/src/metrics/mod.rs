@@ -18,6 +18,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
+pub use serve::MetricsConfig;
 pub(crate) use serve::serve;
 
 use crate::queue::Outcome;

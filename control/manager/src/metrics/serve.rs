@@ -1,9 +1,12 @@
 //! `/metrics` over HTTP, and `/io`: the counters of I/O as JSON, for `addax top`.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_listener::http::serve_anonymous;
+use addax_listener::tls::TlsConfig;
 use addax_proto::engine_v1 as pb;
 use axum::extract::State;
 use axum::http::{StatusCode, header::CONTENT_TYPE};
@@ -13,6 +16,7 @@ use axum::{Json, Router};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
 
 use super::PREFIX;
 use super::cluster::Cluster;
@@ -34,18 +38,42 @@ pub(super) fn registry(store: &Arc<Datastore>, io: pb::GetIoStatsResponse) -> Re
     registry
 }
 
-/// Serves metrics until it is dropped.
-pub(crate) async fn serve(store: Arc<Datastore>, agents: Arc<Agents>, address: SocketAddr) {
+/// The address and the certificate of the metrics server.
+#[derive(Clone, Debug)]
+pub struct MetricsConfig {
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// A directory with `tls.crt` and `tls.key`, or `None` for plain HTTP. Replaced files apply to the next connection.
+    pub tls_dir: Option<PathBuf>,
+}
+
+impl MetricsConfig {
+    /// The acceptor for a new connection, or `None` for plain HTTP.
+    ///
+    /// # Errors
+    /// When the certificate cannot be read or used.
+    pub fn acceptor(&self) -> Result<Option<TlsAcceptor>, addax_listener::Error> {
+        let Some(directory) = &self.tls_dir else { return Ok(None) };
+        let read = |name| {
+            let path = directory.join(name);
+            std::fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+        };
+        Ok(Some(TlsConfig::anonymous(read("tls.crt")?, read("tls.key")?).acceptor()?))
+    }
+}
+
+/// Serves metrics until the future is dropped.
+pub(crate) async fn serve(store: Arc<Datastore>, agents: Arc<Agents>, config: MetricsConfig) {
     let router = Router::new().route("/metrics", get(text)).route("/io", get(io)).with_state((store, agents));
+    let address = config.listen;
     loop {
-        let result = match TcpListener::bind(address).await {
+        match TcpListener::bind(address).await {
             Ok(listener) => {
                 tracing::info!(%address, "metrics are served");
-                axum::serve(listener, router.clone()).await
+                return serve_anonymous(listener, router, || config.acceptor()).await;
             }
-            Err(error) => Err(error),
-        };
-        tracing::warn!(%address, error = ?result.err(), "metrics are not served; tried again");
+            Err(error) => tracing::warn!(%address, %error, "cannot listen for metrics requests; retrying"),
+        }
         tokio::time::sleep(RETRY).await;
     }
 }

@@ -30,9 +30,10 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     for disk in node.spec.disks.values_mut().filter(|disk| disk.released) {
         (disk.create, disk.erase) = (false, String::new());
     }
-    let Some(agent) = observed.agent(&name) else { return };
+    // An admission policy allows only a node's own manager to add disks to it.
+    let Some(agent) = observed.agent(&name).filter(|_| name == observed.this_node.name) else { return };
     // The default disk of a Node object that was recreated is imported.
-    if let Some((disk, default)) = observed.this_node.default_disk.as_ref().filter(|_| name == observed.this_node.name)
+    if let Some((disk, default)) = &observed.this_node.default_disk
         && agent.disks.get(disk).is_some_and(|seen| seen.reason == "NotEmpty" && !seen.found_uuid.is_empty())
         && let Some(spec) = node.spec.disks.get_mut(disk)
         && (&spec.path, spec.size, spec.erase.is_empty()) == (&default.path, default.size, true)

@@ -4,14 +4,16 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use addax_api::Address;
 use addax_api::nqn::csi_host_nqn;
+use uuid::Uuid;
 use zeroize::Zeroizing;
 
 use super::{attribute, entries};
-use crate::node::host::{Connection, HostKeys, Key};
+use crate::node::host::{Connection, FileChange, HostKeys, Key};
 
 const DEVICE: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
@@ -24,6 +26,8 @@ const CONTROLLER_KEY: &str = "dhchap_ctrl_secret";
 #[derive(Debug)]
 pub struct Fabrics {
     host: String,
+    /// The file that stores the host ID. Locked while the ID is chosen.
+    id_file: Mutex<PathBuf>,
 }
 
 /// Why NVMe/TCP cannot be used, with keys or without.
@@ -58,12 +62,27 @@ pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
 }
 
 impl Fabrics {
-    pub fn of(node: &str) -> Self {
-        Self { host: csi_host_nqn(node) }
+    pub fn of(node: &str, state: &Path) -> Self {
+        Self { host: csi_host_nqn(node), id_file: Mutex::new(state.join("hostid")) }
+    }
+
+    /// The host ID. It is random, so that no other host can guess it, and stored, because reservations refer to it.
+    fn host_id(&self) -> io::Result<Uuid> {
+        let file = self.id_file.lock().unwrap_or_else(PoisonError::into_inner);
+        let read = |path: &Path| attribute(path)?.parse::<Uuid>().ok();
+        // The kernel rejects a second ID for one host NQN, so the ID of an existing controller takes precedence.
+        let in_use =
+            self.connections()?.iter().find_map(|found| read(&Path::new(CONTROLLERS).join(&found.name).join("hostid")));
+        let stored = read(&file);
+        let id = in_use.or(stored).unwrap_or_else(Uuid::new_v4);
+        if stored != Some(id) {
+            FileChange::Write(&file, &id.to_string()).apply()?;
+        }
+        Ok(id)
     }
 
     pub fn connect(&self, Address { traddr, trsvcid, nqn }: &Address, keys: &HostKeys) -> io::Result<()> {
-        let (host, id) = (&self.host, crate::names::uuid(&self.host));
+        let (host, id) = (&self.host, self.host_id()?);
         let mut options = Zeroizing::new(String::with_capacity(4096));
         options.push_str(&format!(
             "transport=tcp,traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{TERMS}"

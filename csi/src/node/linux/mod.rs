@@ -83,7 +83,11 @@ fn claim(volume: &str) -> String {
 impl Linux {
     /// For the plugin of a node, with its state folder. Called inside a runtime.
     pub fn new(node: &str, state: &Path) -> Self {
-        Self { fabrics: fabrics::Fabrics::of(node), claims: Mutex::new(state.join("nbd")), runtime: Handle::current() }
+        Self {
+            fabrics: fabrics::Fabrics::of(node, state),
+            claims: Mutex::new(state.join("nbd")),
+            runtime: Handle::current(),
+        }
     }
 
     /// Loads modules, and finds the best way to volumes among those allowed. Without `keys` NVMe/TCP needs no authentication.

@@ -12,6 +12,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use addax_credentials::tls::{self, TlsFiles};
 use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
 use pb::replicas_client::ReplicasClient;
@@ -22,7 +23,6 @@ use uuid::Uuid;
 use crate::error::AgentError;
 use crate::replica::{HeadRequest, Holder, PartRequest, Promotion, Replicas, SnapshotRequest};
 use crate::state::MemberWish;
-use crate::tls::{self, TlsFiles};
 
 /// Deadline of connecting to another agent.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);

@@ -218,6 +218,7 @@ async fn parts(
         rebuild_limit: watch::Sender::new(0),
         images: crate::supervise::images::Images::open(dir.join("images")),
         whereabouts: Default::default(),
+        declarations: None,
         shutdown: shutdown.clone(),
     }
 }

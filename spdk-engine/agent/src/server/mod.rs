@@ -7,6 +7,8 @@
 //!
 //! *When things fail.* A watcher that is too far behind gets `OUT_OF_RANGE` and watches again.
 
+pub(crate) mod authorize;
+mod declarations;
 mod status;
 
 use std::net::{IpAddr, SocketAddr};
@@ -32,6 +34,7 @@ use crate::replica::{
     CopyRequest, HeadRequest, HeadWish, Holder, PartRequest, Permit, Promotion, Replicas, SnapshotRequest,
 };
 use crate::supervise::images::Images;
+pub use declarations::Declarations;
 use status::to_status;
 
 /// Messages that wait for one watcher.
@@ -56,6 +59,8 @@ pub struct Services {
     pub images: Images,
     /// Where they are.
     pub whereabouts: Whereabouts,
+    /// The API's view of this node. With `None`, which is for tests, requests are not verified against it.
+    pub declarations: Option<Declarations>,
     /// Ends the watch streams.
     pub shutdown: CancellationToken,
 }
@@ -121,6 +126,9 @@ impl pb::disks_server::Disks for Services {
     }
 
     async fn put_disk(&self, request: Request<pb::PutDiskRequest>) -> Answer<pb::Disk> {
+        if let Some(declarations) = &self.declarations {
+            answer(declarations.require_disk(request.get_ref()).await)?;
+        }
         answer(self.disks.put(request.into_inner()).await)
     }
 
@@ -357,6 +365,9 @@ impl Services {
 #[tonic::async_trait]
 impl pb::data_planes_server::DataPlanes for Services {
     async fn put_image(&self, request: Request<pb::PutImageRequest>) -> Answer<pb::ImageResponse> {
+        if let Some(declarations) = &self.declarations {
+            answer(declarations.require_image(request.get_ref()).await)?;
+        }
         let is_used = self.uses(&request.get_ref().name);
         answer(self.images.put(request.into_inner(), is_used).await.map(|()| pb::ImageResponse {}))
     }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use addax_agent::arbiter::MemoryArbiter;
-use addax_agent::tls::TlsFiles;
 use addax_agent::{Agent, AgentConfig, DataPlaneConfig};
+use addax_credentials::Identity;
+use addax_credentials::tls::TlsFiles;
 use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
@@ -23,7 +24,7 @@ fn certificates(dir: &Path) -> TlsFiles {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
     let key = KeyPair::generate().unwrap();
-    let params = CertificateParams::new(vec!["addax-agent".to_owned(), "127.0.0.1".to_owned()]).unwrap();
+    let params = Identity::Host("n1".to_owned()).certificate_params().unwrap();
     let cert = params.signed_by(&key, &authority).unwrap();
     let write = |name: &str, text: String| -> PathBuf {
         let path = dir.join(name);
@@ -34,7 +35,7 @@ fn certificates(dir: &Path) -> TlsFiles {
         ca: write("ca.pem", authority.pem()),
         cert: write("cert.pem", cert.pem()),
         key: write("key.pem", key.serialize_pem()),
-        server_name: None,
+        server_name: Some(addax_credentials::AGENT_DNS_NAME.to_owned()),
     }
 }
 

@@ -1,12 +1,18 @@
 //! The chart on a real kube-apiserver that holds everybody to their roles. There is no kubelet here (`make test TIER=kubelet` has one): the
 //! test starts the programs of two nodes itself, with the arguments and the accounts that the chart gives them.
 
+mod permissions;
+
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::time::Duration;
 
-use base64::Engine;
+use addax_credentials::client::ControllerClient;
+use addax_credentials::host_keys::KeySource;
+use addax_credentials::tls::{TlsFiles, channel};
+use addax_proto::engine_v1 as pb;
 use e2e::helm::{ROOT, helm};
 use e2e::kube::RealApi;
 use e2e::kubectl::Kubectl;
@@ -18,7 +24,8 @@ use serde_json::{Value, json};
 const EVERYTHING: &str = "-f tests/tests/kubernetes/k8s_chart/everything.yaml";
 /// Names and addresses, which no other test has.
 const NODES: [(&str, &str); 2] = [("a", "127.0.9.1"), ("b", "127.0.9.2")];
-const SECRET: &str = "secrets/addax-node";
+const SECRET: &str = "secrets/addax-ca";
+const HOST: &str = "nqn.2026-11.io.addax:host:test";
 
 #[test]
 fn the_chart_is_sound_and_bad_values_are_named() {
@@ -65,10 +72,11 @@ impl Site {
         helm(Some(&self.api.kubeconfig()), line).unwrap()
     }
 
-    fn cli(&self, line: &str) {
+    fn cli(&self, line: &str) -> String {
         let mut command = Command::new(e2e::programs::program("addax").unwrap());
         let output = command.arg("--kubeconfig").arg(self.api.kubeconfig()).args(line.split(' ')).output().unwrap();
         assert!(output.status.success(), "addax {line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     /// What stands for the root of a node's file system.
@@ -80,16 +88,36 @@ impl Site {
         fs::read_to_string(self.root(node).join(role)).unwrap()
     }
 
+    /// Creates the tokens of a role's pod on a node, as a kubelet would. Returns the path of a kubeconfig.
+    fn credentials(&self, node: &str, role: &str) -> PathBuf {
+        let (root, pod) = (self.root(node), format!("{role}-{node}"));
+        if self.objects.get(&format!("pods/{pod}")).is_null() {
+            // A drain ignores the pods of a DaemonSet.
+            let uid = self.kubectl("get daemonset/addax-agent -o jsonpath={.metadata.uid}");
+            let owner = json!({"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "addax-agent", "uid": uid, "controller": true});
+            let spec = json!({
+                "nodeName": node, "serviceAccountName": format!("addax-{role}"), "terminationGracePeriodSeconds": 0,
+                "containers": [{"name": "main", "image": "none"}],
+            });
+            self.objects
+                .create(&format!("pods/{pod}"), json!({"metadata": {"ownerReferences": [owner]}, "spec": spec}));
+        }
+        let create = format!("create token addax-{role} --bound-object-kind Pod --bound-object-name {pod}");
+        let kubeconfig = root.join(format!("{role}.kubeconfig"));
+        fs::create_dir_all(&root).unwrap();
+        fs::write(root.join(format!("{role}.token")), self.kubectl(&format!("{create} --audience addax.io"))).unwrap();
+        fs::write(&kubeconfig, self.api.kubeconfig_text(self.kubectl(&create).trim())).unwrap();
+        kubeconfig
+    }
+
     /// Starts the first container of a workload as a kubelet would, without the container.
     fn start(&mut self, (node, address): (&str, &str), kind: &str, role: &str) -> u32 {
         let workload: Value = serde_json::from_str(&self.kubectl(&format!("get {kind}/addax-{role} -o json"))).unwrap();
         let (pod, root) = (&workload["spec"]["template"]["spec"], self.root(node));
-        let token = self.kubectl(&format!("create token {}", pod["serviceAccountName"].as_str().unwrap()));
-        let kubeconfig = root.join(format!("{role}.kubeconfig"));
-        fs::create_dir_all(&root).unwrap();
-        fs::write(&kubeconfig, self.api.kubeconfig_text(token.trim())).unwrap();
+        let (kubeconfig, token) = (self.credentials(node, role), root.join(format!("{role}.token")));
         let args = pod["containers"][0]["args"].as_array().unwrap().iter().map(|arg| {
             let arg = arg.as_str().unwrap().replace("-dir=/", &format!("-dir={}/", root.display()));
+            let arg = arg.replace("/etc/addax/token/token", token.to_str().unwrap());
             arg.replace("$(NODE_NAME)", node).replace("$(HOST_IP)", address).replace("$(POD_IP)", address)
         });
         let mut command = Command::new(e2e::programs::program("addax").unwrap());
@@ -98,18 +126,10 @@ impl Site {
         self.programs.last().unwrap().id()
     }
 
-    /// Brings the Secret to a node, as its kubelet would.
-    fn bring_certificates(&self, node: &str) {
-        let (secret, root) = (self.objects.get(SECRET), self.root(node));
-        let new = tempfile::tempdir_in(self.folder.path()).unwrap().keep();
-        for name in ["ca.crt", "tls.crt", "tls.key"] {
-            let text = base64::engine::general_purpose::STANDARD.decode(secret["data"][name].as_str().unwrap());
-            fs::write(new.join(name), text.unwrap()).unwrap();
-        }
-        let folder = root.join("etc/addax/tls");
-        fs::create_dir_all(root.join("etc/addax")).unwrap();
-        let _ = fs::remove_dir_all(&folder);
-        fs::rename(new, folder).unwrap();
+    /// Starts the manager and the agent of a node. Returns the ID of the first process of the agent's container.
+    fn start_node(&mut self, node: (&str, &str)) -> u32 {
+        self.start(node, "daemonset", "manager");
+        self.start(node, "daemonset", "agent")
     }
 
     fn data_plane(&self, node: &str) -> Option<Pid> {
@@ -119,7 +139,7 @@ impl Site {
 
     /// Opens the volume at a node, which takes the agent of the other one, and closes it again.
     fn serves(&self, node: &str) {
-        self.cli(&format!("volume attach v --node {node} --host-nqn nqn.2026-11.io.addax:host:test"));
+        self.cli(&format!("volume attach v --node {node} --host-nqn {HOST}"));
         self.objects.status("volumes/v", json!({"state": "attached", "robustness": "healthy"}));
         self.cli("volume detach v");
     }
@@ -152,7 +172,7 @@ impl Drop for Site {
         }
         if std::thread::panicking() {
             for (node, role) in
-                NODES.iter().flat_map(|(node, _)| ["steward", "agent", "manager"].map(|role| (node, role)))
+                NODES.iter().flat_map(|(node, _)| ["cluster-controller", "agent", "manager"].map(|role| (node, role)))
             {
                 eprintln!(
                     "--- {role} of {node}\n{}",
@@ -195,49 +215,95 @@ fn dry_runs(site: &Site) {
         site.kubectl.run(&format!("{apply} -f -").split(' ').collect::<Vec<_>>(), &part).is_ok()
     };
     wait(|| is_restricted("agent"), |is_it| !is_it);
-    assert_eq!(["manager", "steward", "csi-controller", "csi-node"].map(is_restricted), [true, true, true, false]);
+    assert_eq!(
+        ["manager", "cluster-controller", "csi-controller", "csi-node"].map(is_restricted),
+        [true, true, true, false]
+    );
     site.kubectl("label namespace addax-system pod-security.kubernetes.io/warn-");
 }
 
-/// Each account is refused what would make it more than it is.
-fn rights_end(site: &Site) {
-    let may = |role: &str, what: &str| {
-        let line = format!("auth can-i --as system:serviceaccount:addax-system:addax-{role} {what}");
-        site.kubectl.run(&line.split(' ').collect::<Vec<_>>(), "").is_ok()
+/// With all credentials of a node, a caller gets neither the keys of another node nor an undeclared path on any host.
+fn credentials_are_limited(site: &Site) {
+    site.cli(&format!("volume attach v --node a --host-nqn {HOST}"));
+    let tickets = site.objects.get("volumeattachments/v")["spec"]["tickets"].take();
+    let secret =
+        tickets.as_object().unwrap().values().find_map(|ticket| ticket["parameters"]["hostSecret"].as_str()).unwrap();
+    let may_read = |node: &str, token: &str, name: &str| {
+        let controller = ControllerClient::new(site.objects.client.clone(), site.root(node).join(token), None);
+        site.objects.runtime.block_on(KeySource::Controller(controller).get(name, "v", None)).is_ok()
     };
-    assert!(may("agent", "get volumes.addax.io -n addax-system"));
-    for (role, what) in [
-        ("agent", "get secrets -n addax-system"),
-        ("agent", "delete volumes.addax.io -n addax-system"),
-        ("manager", "create pods -n addax-system"),
-        ("manager", "create engineimages.addax.io -n addax-system"),
-        ("manager", "list secrets -n default"),
-        ("manager", "delete pods -n default"),
-        ("manager", "patch nodes"),
-        ("csi-controller", "get secrets -n default"),
-        ("csi-node", "delete volumes.addax.io -n addax-system"),
-        ("steward", "get secrets/addax-webhook -n addax-system"),
+    site.cli(&format!("host-secret export {secret} --to {}", site.root("admin").display()));
+    let exported = site.root("admin").join(format!("{secret}.dhchapKey"));
+    fs::rename(exported, site.root("admin").join("host.key")).unwrap();
+    site.credentials("b", "csi-node");
+    fs::write(site.root("a").join("unbound"), site.kubectl("create token addax-manager --audience addax.io")).unwrap();
+    fs::write(site.root("a").join("for-api"), site.kubectl("create token addax-csi-controller")).unwrap();
+    assert!(may_read("a", "manager.token", secret) && may_read("b", "csi-node.token", "addax-csi-b"));
+    for (node, token, name) in [
+        ("b", "manager.token", secret),
+        ("b", "csi-node.token", "addax-csi-a"),
+        ("a", "manager.token", "addax-csi-b"),
+        ("a", "manager.token", "addax-ca"),
+        ("a", "agent.token", secret),
+        ("a", "unbound", secret),
+        ("a", "for-api", secret),
     ] {
-        assert!(!may(role, what), "{role} may {what}");
+        assert!(!may_read(node, token, name), "{token} of node {node} can read {name}");
     }
-    let line = "-n addax-system run addax-guard-x --image=busybox --privileged --dry-run=server \
-                --as=system:serviceaccount:addax-system:addax-steward";
-    let is_refused =
-        |answer: &anyhow::Result<String>| answer.as_ref().is_ok_and(|why| why.contains("a guard runs its image"));
-    wait(|| site.kubectl.refused(&line.split(' ').collect::<Vec<_>>(), ""), is_refused).unwrap();
+    for (node, code) in [("b", tonic::Code::PermissionDenied), ("a", tonic::Code::FailedPrecondition)] {
+        site.objects.runtime.block_on(async {
+            let files = TlsFiles::issued(&site.root(node).join("etc/addax/tls"));
+            let agent = channel(&format!("{}:7450", NODES[0].1), Some(&files), Duration::from_secs(60)).unwrap();
+            let (name, path) = ("disk-1".to_owned(), site.root("a").join("undeclared").display().to_string());
+            let image = pb::PutImageRequest { name: name.clone(), program: path.clone(), sha256: "a".repeat(64) };
+            let disk = pb::PutDiskRequest { name, path, size_bytes: 1 << 30, create: true, ..Default::default() };
+            let disk = pb::disks_client::DisksClient::new(agent.clone()).put_disk(disk).await.unwrap_err();
+            let image = pb::data_planes_client::DataPlanesClient::new(agent).put_image(image).await.unwrap_err();
+            assert_eq!([disk.code(), image.code()], [code; 2], "{disk:?} {image:?}");
+        });
+    }
 }
 
-/// A node that has seen a rotation and one that has not work together, and no data plane notices.
+/// An attached volume serves its host again after all nodes have restarted without the cluster controller.
+///
+/// Returns the ID of the first process of the second agent's container.
+fn recovery_without_the_cluster_controller(site: &mut Site) -> u32 {
+    let epoch = |site: &Site| site.objects.get("volumes/v")["status"]["config"]["epoch"].as_u64();
+    let before = epoch(site);
+    site.stop();
+    for (node, _) in NODES {
+        // A new manager would otherwise wait for the lease of the killed one to expire.
+        site.objects.delete(&format!("leases/{node}"));
+    }
+    let [_, keeper] = NODES.map(|node| site.start_node(node));
+    wait(|| epoch(site), |now| *now > before);
+    let line =
+        format!("run --target {}:4420 --nqn nqn.2026-11.io.addax:volume:v --host-nqn {HOST} --size 4k -q", NODES[0].1);
+    let line = format!("{line} --dhchap-secret-file {}", site.root("admin").join("host.key").display());
+    let mut perf = Command::new(e2e::programs::program("addax-perf").unwrap());
+    let perf = std::cell::RefCell::new(perf.args(line.split(' ')));
+    wait(|| perf.borrow_mut().output().unwrap(), |output| output.status.success());
+    site.objects.status("volumes/v", json!({"state": "attached", "robustness": "healthy"}));
+    keeper
+}
+
+/// Nodes renew their certificates after a rotation of the CA, while every port is flooded. No data plane restarts.
 fn rotation(site: &Site) {
+    let _floods = [7450, 7452, 9808].map(|port| e2e::flood::tcp(&format!("{}:{port}", NODES[0].1)).unwrap());
     let (before, planes) = (site.objects.get(SECRET)["data"].take(), NODES.map(|(node, _)| site.data_plane(node)));
+    let top =
+        format!("top -n 1 --interval 1 --metrics-ca {}", site.root("a").join("etc/addax/metrics/ca.crt").display());
+    assert!(site.cli(&top).contains("\nv "), "metrics are not served over TLS");
+    site.cli("volume detach v");
     site.objects.patch(SECRET, json!({"stringData": {"rotate-at": jiff::Timestamp::now().to_string()}}));
     site.objects.until(SECRET, json!({"data": {"tls.crt": before["next.crt"]}}));
-    site.bring_certificates("a");
-    for (role, words) in [("agent", "the agent is up"), ("manager", "the lease of this node is held")] {
-        wait(
-            || site.log("a", role).split_once("were replaced").is_some_and(|(_, since)| since.contains(words)),
-            |is_up| *is_up,
-        );
+    for (node, _) in NODES {
+        for (role, words) in [("agent", "the agent is up"), ("manager", "the lease of this node is held")] {
+            wait(
+                || site.log(node, role),
+                |log| log.split_once("were replaced").is_some_and(|(_, since)| since.contains(words)),
+            );
+        }
     }
     site.serves("a");
     site.serves("b");
@@ -290,18 +356,20 @@ fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
     // The disk of a machine for tests may be nearly full, and its processors busy.
     let values =
         "firstDiskSize=1GiB,settings.storage-minimal-available-percentage=0,settings.node-lease-duration-seconds=60";
-    site.helm(&format!("install addax ./deploy --set {values}"));
+    site.helm(&format!("install addax ./deploy --set {values},monitoring.tlsSecret=metrics"));
     site.api.start_these_controllers("garbagecollector,namespace,disruption").unwrap();
-    rights_end(&site);
-
-    site.start(NODES[0], "deployment", "steward");
-    wait(|| site.objects.get(SECRET)["data"]["ca.crt"].is_string(), |is_made| *is_made);
-    let [_, keeper] = NODES.map(|node| {
+    let metrics = control_sim::pki::certificates().unwrap();
+    for node in NODES {
         site.objects.create(&format!("kubenodes/{}", node.0), json!({}));
-        site.bring_certificates(node.0);
-        site.start(node, "daemonset", "manager");
-        site.start(node, "daemonset", "agent")
-    });
+        let directory = site.root(node.0).join("etc/addax/metrics");
+        fs::create_dir_all(&directory).unwrap();
+        for (name, text) in [("ca.crt", &metrics.ca_pem), ("tls.crt", &metrics.cert_pem), ("tls.key", &metrics.key_pem)]
+        {
+            fs::write(directory.join(name), text).unwrap();
+        }
+        site.start_node(node);
+    }
+    site.start(NODES[0], "deployment", "cluster-controller");
     for (node, _) in NODES {
         site.kubectl(&format!("wait --for=create --timeout=120s nodes.addax.io/{node}"));
     }
@@ -310,6 +378,10 @@ fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
     site.cli("snapshot create v --name s --no-wait");
     site.serves("a");
     site.cli(&format!("support-bundle --file {}", site.folder.path().join("bundle.tar.gz").display()));
+    credentials_are_limited(&site);
+    let keeper = recovery_without_the_cluster_controller(&mut site);
+    site.start(NODES[0], "deployment", "cluster-controller");
+    wait(|| std::net::TcpStream::connect((NODES[0].1, 7452)), Result::is_ok).unwrap();
     rotation(&site);
     death_of_an_agent(&site, keeper);
     drain(&site);

@@ -67,14 +67,14 @@ impl Site {
         if output.status.success() { Ok(text) } else { Err(text) }
     }
 
-    fn start(&mut self, role: &str) {
-        let mut command =
-            self.command(&format!("{role} --node n.example --address 127.0.0.1:19450 --data-port 19460 --tls-dir ."));
-        self.programs.push(command.stderr(Stdio::null()).spawn().unwrap());
+    fn start(&mut self, line: &str) {
+        self.programs.push(self.command(line).stderr(Stdio::null()).spawn().unwrap());
     }
 
-    fn start_manager(&mut self) {
-        self.start(&format!("manager --metrics off --webhook {WEBHOOK} --webhook-name 127.0.0.1"));
+    fn start_webhooks(&mut self) {
+        self.start(&format!(
+            "cluster-controller --listen 127.0.0.1:17452 --webhook {WEBHOOK} --webhook-name 127.0.0.1"
+        ));
         self.until_called();
     }
 
@@ -185,13 +185,7 @@ fn the_certificate_rotates_without_a_gap(site: &Site) {
 #[test]
 fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
     let mut site = Site::install();
-    // With its lease held by somebody else the manager serves webhooks, and leaves the table's objects alone.
-    let renewed = format!("{:.6}", jiff::Timestamp::now());
-    site.objects.create(
-        "leases/n.example",
-        json!({"spec": {"holderIdentity": "other", "leaseDurationSeconds": 3600, "renewTime": renewed}}),
-    );
-    site.start_manager();
+    site.start_webhooks();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let config =
         ServerConfig { crds: addax_api::crds(), hooks: addax_manager::webhook::hooks(), ..ServerConfig::default() };
@@ -200,6 +194,7 @@ fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
         Objects::new(runtime, kube::Config::new(format!("http://{}", server.address()).parse().unwrap())).unwrap();
     the_table_holds(&site.objects, &embedded);
     [&site.objects, &embedded].into_iter().for_each(objects_are_completed_and_converted);
+    let _flood = e2e::flood::tcp(WEBHOOK).unwrap();
     the_certificate_rotates_without_a_gap(&site);
 
     // Everything of Addax is down. These are the commands of docs/UPGRADE.md.
@@ -219,8 +214,10 @@ fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
 #[test]
 fn a_node_serves_on_a_real_api_server_is_checked_for_an_upgrade_and_uninstalled() {
     let mut site = Site::install();
-    site.start("agent");
-    site.start_manager();
+    site.start_webhooks();
+    for role in ["agent", "manager --metrics off"] {
+        site.start(&format!("{role} --node n.example --address 127.0.0.1:19450 --data-port 19460 --tls-dir ."));
+    }
     let (objects, disk) = (&site.objects, site.folder.path().join("disk"));
     objects.create("kubenodes/n.example", json!({}));
     objects.until("budgets/addax-agent-n.example", json!({}));

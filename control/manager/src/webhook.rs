@@ -1,15 +1,12 @@
-//! Webhooks for a real API server: admission (`/mutate`, `/validate`) and conversion (`/convert`), served by every manager.
+//! Admission (`/mutate`, `/validate`) and conversion (`/convert`) webhooks, which the cluster controller serves.
 //!
-//! *Invariants.* They need neither the snapshot nor the lease, and the manager does not need them. Whoever installs Addax makes
-//! their configurations (`deploy/webhooks.yaml`); managers only put the authority in, so a configuration that is deleted stays
-//! deleted. The embedded API server gets the same decisions as [`hooks`].
+//! *Invariants.* No component depends on them. The installation creates their configurations (`deploy/webhooks.yaml`), and the cluster
+//! controller only sets `caBundle`, so a deleted configuration stays deleted. The embedded API server calls the same functions through
+//! [`hooks`].
 //!
 //! *When things fail.* An object that a decision needs and that cannot be read counts as absent, which refuses nothing. An API
 //! server that reaches no webhook admits all that the schemas allow.
 
-pub mod certificate;
-
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,38 +20,20 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::post;
 use axum::{Json, Router};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
-use hyper_util::service::TowerToHyperService;
 use k8s_openapi::ByteString;
 use kube::Client;
 use serde_json::{Value, json};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use crate::datastore::Datastore;
-
-/// Of a handshake, and of reading an object.
+/// Deadline of reading an object.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// After this a connection takes no more requests.
-const CONNECTION_LIFE: Duration = Duration::from_secs(30);
-const CONNECTIONS_MAX: usize = 64;
 /// Bytes of a review: two objects, or a list to convert.
 const BODY_MAX: usize = 3 << 20;
 /// Reviews in memory at once. Callers are not authenticated, so this bounds what anybody can make a manager hold.
 const REVIEWS_MAX: usize = 4;
-
-/// Where webhooks are served.
-#[derive(Clone, Debug)]
-pub struct WebhookConfig {
-    /// The address to listen on.
-    pub listen: SocketAddr,
-    /// Names and IP addresses by which the API server calls, beside that of the Service.
-    pub names: Vec<String>,
-}
 
 /// Admission and conversion for the embedded API server.
 pub fn hooks() -> Hooks {
@@ -74,53 +53,17 @@ pub fn hooks() -> Hooks {
     }
 }
 
-/// Serves, and keeps the certificate, until it is dropped.
-pub(crate) async fn run(store: Arc<Datastore>, client: Client, config: WebhookConfig) {
-    let tls = watch::Sender::new(None);
+/// Serves with the current certificate in `tls`, until the future is dropped.
+pub(crate) async fn serve(listener: TcpListener, client: Client, tls: &watch::Sender<Option<TlsAcceptor>>) {
     let router = Router::new()
         .route("/mutate", post(mutate))
         .route("/validate", post(validate))
-        .route("/convert", post(convert_all));
-    let router = router
+        .route("/convert", post(convert_all))
         .layer(DefaultBodyLimit::max(BODY_MAX))
         .layer(from_fn_with_state(Arc::new(Semaphore::new(REVIEWS_MAX)), in_turn))
-        .with_state(client.clone());
-    let serve = async {
-        loop {
-            let Err(error) = listen(config.listen, &router, &tls).await;
-            tracing::warn!(address = %config.listen, %error, "webhooks are not served; tried again");
-            tokio::time::sleep(DEADLINE).await;
-        }
-    };
-    tokio::join!(serve, certificate::keep(&store, &client, &config.names, &tls));
-}
-
-async fn listen(
-    address: SocketAddr,
-    router: &Router,
-    tls: &watch::Sender<Option<TlsAcceptor>>,
-) -> std::io::Result<std::convert::Infallible> {
-    let listener = TcpListener::bind(address).await?;
-    let mut connections = JoinSet::new();
-    loop {
-        let (stream, _) = listener.accept().await?;
-        while connections.try_join_next().is_some() {}
-        if let Some(tls) = tls.borrow().clone().filter(|_| connections.len() < CONNECTIONS_MAX) {
-            connections.spawn(connection(stream, tls, router.clone()));
-        }
-    }
-}
-
-/// What goes wrong on a connection is the caller's to notice.
-async fn connection(stream: TcpStream, tls: TlsAcceptor, router: Router) {
-    let _ = stream.set_nodelay(true);
-    let Ok(Ok(stream)) = timeout(DEADLINE, tls.accept(stream)).await else { return };
-    let builder = auto::Builder::new(TokioExecutor::new());
-    let mut served = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)));
-    if timeout(CONNECTION_LIFE, served.as_mut()).await.is_err() {
-        served.as_mut().graceful_shutdown();
-        let _ = timeout(2 * DEADLINE, served).await;
-    }
+        .with_state(client);
+    let acceptor = || Ok(Some(tls.borrow().clone().ok_or("the certificate is not loaded yet")?));
+    addax_listener::http::serve_anonymous(listener, router, acceptor).await;
 }
 
 async fn in_turn(

@@ -1,4 +1,4 @@
-//! TLS of the server: its certificate, and client certificates signed by one authority.
+//! Server-side TLS, with optional client certificates.
 
 use std::sync::Arc;
 
@@ -8,11 +8,12 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::WebPkiClientVerifier,
 };
+use tokio_rustls::TlsAcceptor;
 
 /// Certificates and keys in PEM.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// The authority that signs client certificates.
+    /// The CAs that sign client certificates; empty if clients are not authenticated.
     pub ca_pem: String,
     /// The server's certificate, followed by any intermediate ones.
     pub cert_pem: String,
@@ -51,26 +52,37 @@ pub enum TlsError {
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
-/// The configuration for accepting connections.
-///
-/// # Errors
-/// Names the part that cannot be used.
-pub fn server_config(tls: &TlsConfig) -> Result<Arc<ServerConfig>, TlsError> {
-    let provider = Arc::new(ring::default_provider());
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates("ca_pem", &tls.ca_pem)? {
-        roots.add(certificate)?;
+impl TlsConfig {
+    /// The configuration of a server that does not authenticate its clients.
+    pub fn anonymous(cert_pem: String, key_pem: String) -> Self {
+        Self { ca_pem: String::new(), cert_pem, key_pem, require_client_certificate: false }
     }
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
-    let verifier = if tls.require_client_certificate { verifier } else { verifier.allow_unauthenticated() };
-    let key = PrivateKeyDer::from_pem_slice(tls.key_pem.as_bytes())
-        .map_err(|source| TlsError::Pem { field: "key_pem", source })?;
-    let mut config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(verifier.build()?)
-        .with_single_cert(certificates("cert_pem", &tls.cert_pem)?, key)?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Arc::new(config))
+
+    /// An acceptor for HTTP/1.1 and HTTP/2.
+    ///
+    /// # Errors
+    /// Names the part that cannot be used.
+    pub fn acceptor(&self) -> Result<TlsAcceptor, TlsError> {
+        let provider = Arc::new(ring::default_provider());
+        let verifier = if self.ca_pem.is_empty() && !self.require_client_certificate {
+            WebPkiClientVerifier::no_client_auth()
+        } else {
+            let mut roots = RootCertStore::empty();
+            for certificate in certificates("ca_pem", &self.ca_pem)? {
+                roots.add(certificate)?;
+            }
+            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
+            if self.require_client_certificate { verifier } else { verifier.allow_unauthenticated() }.build()?
+        };
+        let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes())
+            .map_err(|source| TlsError::Pem { field: "key_pem", source })?;
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(certificates("cert_pem", &self.cert_pem)?, key)?;
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        Ok(Arc::new(config).into())
+    }
 }
 
 fn certificates(field: &'static str, pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -1,53 +1,37 @@
-//! The webhooks' certificate: made, rotated and announced by whichever manager comes first. The [steward](crate::steward) keeps that
-//! of the nodes in the same way.
+//! Rotation of self-signed certificates: the CA of the nodes, and the serving certificate of the webhooks.
 //!
-//! The Secret holds three certificates, each its own authority: the previous one, the one that is shown, and the next. API
-//! servers are told to trust all three. A rotation moves them up by one, so what is shown afterwards has been trusted for a whole
-//! period, and what a slow manager still shows is trusted for another.
+//! A Secret holds three certificates: the previous, the current and the next one. Peers trust all three. A rotation shifts them by
+//! one, so the new current certificate has been trusted for a whole period, and the old one stays trusted for another.
 //!
-//! *When things fail.* Every write is under the version that was read. A Secret that is missing, damaged or long overdue is made
-//! anew; until that is announced, API servers do without the webhooks.
+//! *Errors.* Every write is conditional on the version that was read. A Secret that is missing, invalid or long overdue is
+//! recreated.
 //!
 //! *Wrong clocks.* A certificate that is not valid when it is needed is replaced, and a rotation date too far in the future is
 //! corrected. All writers judge this by the API server's clock, so that writers with different clocks do not undo each other's work.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use addax_api::NAMESPACE;
-use addax_api::conversion::DEFINITION;
 use addax_api::kubernetes::WEBHOOK;
-use jiff::fmt::rfc2822::DateTimeParser;
+use addax_credentials::Error;
+use addax_credentials::validity::{cluster_time, is_valid_at};
+use addax_listener::tls::TlsConfig;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
-use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
 use k8s_openapi::api::core::v1::Secret;
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::PostParams;
-use kube::{Api, Client, ResourceExt};
-use rcgen::{CertificateParams, DnType, KeyPair};
+use kube::{Api, Client};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
-use tokio_rustls::rustls::{ServerConfig, crypto::ring};
 
-use crate::datastore::Datastore;
-use crate::datastore::kubernetes::{Foreign, named};
-use crate::queue::delay;
+use crate::datastore::kubernetes::Foreign;
 
 /// Between rotations. A certificate is valid for four: one in each place, and one for being late.
 const PERIOD: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// Interval at which the dates are checked. It bounds how long a certificate stays invalid after a clock was corrected.
-pub(crate) const LOOK: Duration = Duration::from_secs(60);
-/// Largest difference from the API server's clock at which the local clock, which is more precise, is used.
-const SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// A certificate is valid from this long before it is issued, because another clock may be behind.
-const BACKDATE: SignedDuration = SignedDuration::from_hours(24);
-/// Of one round of reading and writing.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
-
-pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
+pub(super) const BACKDATE: SignedDuration = SignedDuration::from_hours(24);
 
 /// The entries of the Secret.
 #[derive(Clone, Debug, Default)]
@@ -58,28 +42,21 @@ impl Entries {
         self.0.get(key).map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).unwrap_or_default()
     }
 
-    fn pair(&self, place: &str) -> (String, String) {
+    pub(super) fn pair(&self, place: &str) -> (String, String) {
         (self.text(&format!("{place}.crt")), self.text(&format!("{place}.key")))
     }
 
-    fn trusted(&self) -> String {
+    pub(super) fn trusted(&self) -> String {
         ["previous.crt", "tls.crt", "next.crt"].map(|key| self.text(key)).concat()
     }
 
     fn acceptor(&self, place: &str) -> Option<TlsAcceptor> {
         let (cert_pem, key_pem) = self.pair(place);
-        let (certificate, key) = (
-            CertificateDer::from_pem_slice(cert_pem.as_bytes()).ok()?,
-            PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).ok()?,
-        );
-        let builder = ServerConfig::builder_with_provider(ring::default_provider().into())
-            .with_safe_default_protocol_versions()
-            .ok()?;
-        Some(std::sync::Arc::new(builder.with_no_client_auth().with_single_cert(vec![certificate], key).ok()?).into())
+        TlsConfig::anonymous(cert_pem, key_pem).acceptor().ok()
     }
 
     /// What is to take their place, if anything. Names are only added: managers need not agree on them.
-    fn renewed(&self, wanted: &[String], now: Timestamp) -> Result<Option<Self>, Failure> {
+    fn renewed(&self, wanted: &[String], now: Timestamp) -> Result<Option<Self>, Error> {
         let mut names: BTreeSet<String> =
             self.text("names").split_whitespace().filter(|name| name.is_ascii()).map(str::to_owned).collect();
         let is_whole =
@@ -123,75 +100,21 @@ impl Entries {
     }
 }
 
-/// A certificate and its key, in PEM.
-fn make(names: &[String], now: Timestamp) -> Result<(String, String), Failure> {
+/// A self-signed certificate and its key, in PEM. Without `names` it is a CA.
+fn make(names: &[String], now: Timestamp) -> Result<(String, String), Error> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, "addax");
+    if names.is_empty() {
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    }
     params.not_before = std::time::SystemTime::from(now.checked_sub(BACKDATE)?).into();
     params.not_after = std::time::SystemTime::from(now.checked_add(PERIOD * 4)?).into();
     let key = KeyPair::generate()?;
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
 }
 
-/// Keeps the Secret, those who have to trust it, and `tls` up to date, until it is dropped.
-pub(super) async fn keep(
-    store: &Datastore,
-    client: &Client,
-    names: &[String],
-    tls: &watch::Sender<Option<TlsAcceptor>>,
-) {
-    let names = [names, &[format!("{WEBHOOK}.{NAMESPACE}.svc")]].concat();
-    let objects = [
-        (Foreign::of::<Secret>(client, Some(NAMESPACE)), WEBHOOK),
-        (Foreign::of::<MutatingWebhookConfiguration>(client, None), WEBHOOK),
-        (Foreign::of::<ValidatingWebhookConfiguration>(client, None), WEBHOOK),
-        (Foreign::of::<CustomResourceDefinition>(client, None), DEFINITION),
-    ];
-    let changed = Notify::new();
-    let watches = objects.clone().map(|(kind, name)| {
-        kind.follow(store, named(name), |object| object.resource_version(), |_| changed.notify_one())
-    });
-    let rounds = async {
-        let mut failures = 0_u32;
-        loop {
-            let done = tokio::time::timeout(DEADLINE, round(client, &names, &objects[1..], tls)).await;
-            failures = match done.unwrap_or_else(|late| Err(late.into())) {
-                Ok(()) => 0,
-                // Once is usual: another manager was first.
-                Err(_) if failures == 0 => 1,
-                Err(error) => {
-                    tracing::warn!(%error, "the webhooks' certificate is not up to date; tried again");
-                    failures.saturating_add(1)
-                }
-            };
-            let _ = tokio::time::timeout(if failures == 0 { LOOK } else { delay(failures) }, changed.notified()).await;
-        }
-    };
-    tokio::join!(futures::future::join_all(watches), rounds);
-}
-
-/// Whether a certificate, in PEM, is valid at `time`.
-pub fn is_valid_at(certificate: &str, time: Timestamp) -> bool {
-    let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()) else { return false };
-    pem.parse_x509().is_ok_and(|certificate| {
-        let validity = certificate.validity();
-        (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&time.as_second())
-    })
-}
-
-/// The current time, taken from the API server if the local clock disagrees with it.
-async fn cluster_time(client: &Client) -> Result<Timestamp, Failure> {
-    let response = client.send(http::Request::get("/version").body(Vec::new().into())?).await?;
-    let header = response.headers().get(http::header::DATE);
-    let server = header.and_then(|date| DateTimeParser::new().parse_timestamp(date.as_bytes()).ok());
-    let local = Timestamp::now();
-    let Some(server) = server.filter(|server| server.duration_since(local).abs() > SKEW_MAX) else { return Ok(local) };
-    tracing::warn!(%local, %server, "this node's clock differs from the API server's; certificates follow the API server's");
-    Ok(server)
-}
-
 /// The entries of a Secret, made or rotated first if that is due.
-pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Result<Entries, Failure> {
+pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Result<Entries, Error> {
     let (secrets, params) = (Api::<Secret>::namespaced(client.clone(), NAMESPACE), PostParams::default());
     let mut secret = secrets.get_opt(name).await?.unwrap_or_default();
     let entries = Entries(secret.data.take().unwrap_or_default());
@@ -205,12 +128,13 @@ pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Resu
     Ok(new)
 }
 
-async fn round(
+/// Renews the webhooks' certificate if that is due, and sets `caBundle` in the objects that refer to the webhooks.
+pub(super) async fn reconcile_webhooks(
     client: &Client,
     names: &[String],
     trusting: &[(Foreign, &str)],
     tls: &watch::Sender<Option<TlsAcceptor>>,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let (entries, params) = (renew(client, WEBHOOK, names).await?, PostParams::default());
     tls.send_replace(entries.acceptor("tls"));
     let trusted = json!(ByteString(entries.trusted().into_bytes()));
@@ -276,15 +200,5 @@ mod tests {
         let corrected = entries.renewed(&names, now).unwrap().unwrap();
         assert_eq!(corrected.pair("tls"), entries.pair("tls"));
         assert_eq!(corrected.text("rotate-at"), (now + PERIOD).to_string());
-    }
-
-    #[tokio::test]
-    async fn the_clock_of_the_api_server_overrides_a_wrong_local_one() {
-        let service = tower::service_fn(async |_| {
-            let response = http::Response::builder().header(http::header::DATE, "Sat, 01 Jan 2000 00:00:00 GMT");
-            response.body(kube::client::Body::empty())
-        });
-        let time = cluster_time(&Client::new(service, NAMESPACE)).await.unwrap();
-        assert_eq!(time.to_string(), "2000-01-01T00:00:00Z");
     }
 }

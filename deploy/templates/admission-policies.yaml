@@ -1,0 +1,156 @@
+{{- /* These policies narrow the permissions that RBAC can only grant for a whole kind. docs/SECURITY_MODEL.md explains them. */ -}}
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: { name: addax-node }
+spec:
+  matchConditions:
+    - name: node-account
+      expression: "request.userInfo.username.matches('^system:serviceaccount:addax-system:addax-(manager|agent|csi-node|host-.+)$')"
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, pods] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [engineimages, nodes] }
+      - { apiGroups: [coordination.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [leases] }
+      - { apiGroups: [policy], apiVersions: ["*"], operations: ["*"], resources: [poddisruptionbudgets] }
+      - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [volumeattachments] }
+  variables:
+    {{- include "addax.policyVariables" . | nindent 4 }}
+    - name: account
+      expression: request.userInfo.username.substring(size('system:serviceaccount:addax-system:addax-'))
+    - name: node
+      expression: >-
+        variables.account.startsWith('host-') ? variables.account.substring(size('host-')) :
+        request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([''])[0]
+  validations:
+    - message: a node may write only its own Lease
+      expression: variables.resource != 'coordination.k8s.io/leases' || variables.name == variables.node
+    - message: a node may write only its CSI registration and the ConfigMaps of support bundles
+      expression: >-
+        variables.resource != '/configmaps' ||
+        (variables.account == 'csi-node' ? variables.name == 'addax-csi-' + variables.node : variables.name.startsWith('support.'))
+    - message: a node may write only the PodDisruptionBudgets of guard pods
+      expression: variables.resource != 'policy/poddisruptionbudgets' || variables.name.startsWith('addax-agent-')
+    # The agent of another node would format the path, which could be its system disk.
+    - message: a node may not register another node, or add or redefine a disk of another node
+      expression: >-
+        variables.resource != 'addax.io/nodes' || variables.name == variables.node || oldObject != null &&
+        object.spec.?disks.orValue({}).all(name, name in oldObject.spec.?disks.orValue({}) &&
+          [object.spec.disks[name]].all(new, [oldObject.spec.disks[name]].all(old,
+            new.?type == old.?type && new.?path == old.?path && new.?nvme == old.?nvme && new.?size == old.?size &&
+            new.?device == old.?device && (!new.?create.orValue(false) || old.?create.orValue(false)) &&
+            (new.?erase.orValue('') == '' || new.?erase == old.?erase))))
+    # Every agent would run the binary as root.
+    - message: a node may not change the spec of an EngineImage
+      expression: variables.resource != 'addax.io/engineimages' || oldObject != null && object.spec == oldObject.spec
+    # RBAC allows the remaining three only if the node-down settings are enabled.
+    - message: a node may delete only pods that have a persistent volume and that a StatefulSet or ReplicaSet recreates
+      expression: >-
+        variables.resource != '/pods' || object == null &&
+        oldObject.spec.?volumes.orValue([]).exists(volume, has(volume.persistentVolumeClaim) || has(volume.ephemeral)) &&
+        oldObject.metadata.?ownerReferences.orValue([]).exists(owner, owner.kind in ['StatefulSet', 'ReplicaSet'])
+    - message: a node may delete only the VolumeAttachments of csi.addax.io
+      expression: variables.resource != 'storage.k8s.io/volumeattachments' || oldObject.spec.attacher == 'csi.addax.io'
+    - message: a node may change only the out-of-service taint of a Kubernetes Node
+      expression: >-
+        variables.resource != '/nodes' || variables.keepsMetadata && object.metadata.?annotations == oldObject.metadata.?annotations &&
+        [object.spec, oldObject.spec].all(spec, spec.all(field, field == 'taints' || object.spec[?field] == oldObject.spec[?field])) &&
+        object.spec.?taints.orValue([]).filter(taint, taint.key != 'node.kubernetes.io/out-of-service') ==
+        oldObject.spec.?taints.orValue([]).filter(taint, taint.key != 'node.kubernetes.io/out-of-service')
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: { name: addax-cluster-controller }
+spec:
+  matchConditions:
+    - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-cluster-controller'" }
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [pods, secrets] }
+      - apiGroups: [admissionregistration.k8s.io, apiextensions.k8s.io]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources: [customresourcedefinitions, mutatingwebhookconfigurations, validatingwebhookconfigurations]
+  variables: {{- include "addax.policyVariables" . | nindent 4 }}
+  validations:
+    # Kubernetes would fill a Secret of another type with the token of any service account in the namespace.
+    - message: the cluster controller may write only its own Secrets, with type Opaque
+      expression: >-
+        variables.resource != '/secrets' || (object == null || object.type == 'Opaque') &&
+        (variables.name in ['addax-ca', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
+    # An arbitrary pod in this namespace would be root on any node.
+    - message: the cluster controller may create and delete only unprivileged guard pods
+      expression: >-
+        variables.resource != '/pods' || variables.name.startsWith('addax-guard-') && (object == null ||
+        object.spec.?serviceAccountName.orValue('default') == 'default' &&
+        ['volumes', 'initContainers', 'hostPID', 'hostIPC', 'hostNetwork'].all(field, !(field in object.spec)) &&
+        object.spec.containers.all(container, container.image == '{{ .Values.sidecars.pause }}' &&
+          container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
+          ['command', 'args', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
+            !(field in container))))
+    # A redirected webhook would see and change objects of the whole cluster.
+    - message: the cluster controller may change only the caBundle of a webhook configuration
+      expression: >-
+        !variables.resource.endsWith('webhookconfigurations') || variables.keepsMetadata &&
+        object.?webhooks.orValue([]).map(hook, hook.name) == oldObject.?webhooks.orValue([]).map(hook, hook.name) &&
+        object.webhooks.all(new, oldObject.webhooks.exists(old,
+          [new, old].all(hook, hook.all(field, field == 'clientConfig' || new[?field] == old[?field])) &&
+          new.clientConfig.?service == old.clientConfig.?service && new.clientConfig.?url == old.clientConfig.?url))
+    - message: the cluster controller may change only the caBundle of a CustomResourceDefinition
+      expression: >-
+        !variables.resource.endsWith('customresourcedefinitions') || variables.keepsMetadata &&
+        [object.spec, oldObject.spec].all(spec, spec.all(field, field == 'conversion' || object.spec[?field] == oldObject.spec[?field])) &&
+        ['service', 'url'].all(field,
+          object.spec.conversion.?webhook.?clientConfig[?field] == oldObject.spec.conversion.?webhook.?clientConfig[?field])
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: { name: addax-csi-controller }
+spec:
+  matchConditions:
+    - { name: account, expression: "request.userInfo.username == 'system:serviceaccount:addax-system:addax-csi-controller'" }
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [persistentvolumeclaims, persistentvolumes] }
+      - apiGroups: [storage.k8s.io, snapshot.storage.k8s.io, groupsnapshot.storage.k8s.io]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources:
+          - volumeattachments
+          - volumeattachments/status
+          - volumegroupsnapshotcontents
+          - volumegroupsnapshotcontents/status
+          - volumesnapshotcontents
+          - volumesnapshotcontents/status
+          - volumesnapshots
+  variables:
+    {{- include "addax.policyVariables" . | nindent 4 }}
+    - { name: specs, expression: "[object, oldObject].filter(version, version != null).map(version, version.spec)" }
+  validations:
+    # A hostPath volume would give a pod the file system of its node.
+    - message: the CSI controller may write only the PersistentVolumes of csi.addax.io
+      expression: variables.resource != '/persistentvolumes' || variables.specs.all(spec, spec.?csi.?driver.orValue('') == 'csi.addax.io')
+    # A kubelet may read every Secret that a PersistentVolume of one of its pods refers to.
+    - message: >-
+        a PersistentVolume may refer only to Secrets in the namespace of its claim; add other namespaces to the chart's
+        csi.secretNamespaces
+      expression: >-
+        variables.resource != '/persistentvolumes' || object == null || !has(object.spec.csi) ||
+        object.spec.csi.all(field, !field.endsWith('SecretRef') ||
+          object.spec.csi[field]['namespace'] in {{ toJson .Values.csi.secretNamespaces }} ||
+          object.spec.csi[field]['namespace'] == object.spec.?claimRef[?'namespace'].orValue('') ||
+          oldObject != null && object.spec.csi[?field] == oldObject.spec.csi[?field] && object.spec.?claimRef == oldObject.spec.?claimRef)
+    - message: the CSI controller may change only the annotations and finalizers of a claim or a VolumeSnapshot
+      expression: >-
+        !(variables.resource in ['/persistentvolumeclaims', 'snapshot.storage.k8s.io/volumesnapshots']) ||
+        variables.keepsMetadata && object.spec == oldObject.spec
+    - message: the CSI controller may change only the attachments and snapshot contents of csi.addax.io
+      expression: >-
+        !variables.resource.matches('(attachments|contents)$') ||
+        variables.specs.all(spec, spec.?attacher.or(spec.?driver).orValue('') == 'csi.addax.io')
+{{- range list "addax-node" "addax-cluster-controller" "addax-csi-controller" }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: { name: {{ . }} }
+spec: { policyName: {{ . }}, validationActions: [Deny] }
+{{- end }}

@@ -1,0 +1,84 @@
+{{ include "addax.account" "addax-cluster-controller" }}
+---
+# The policy of the same name narrows these rules.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "addax.metadata" "addax-cluster-controller" | nindent 2 }}
+rules:
+  # Host keys have arbitrary names. Some API servers require the right to delete an object in order to change its owner.
+  - { apiGroups: [""], resources: [secrets], verbs: [get, list, watch, create, update, patch, delete] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [addax-ca], verbs: [get, create, patch] }
+  # It checks which keys a node needs, and the webhooks look up related objects.
+  - { apiGroups: [addax.io], resources: ["*"], verbs: [get] }
+  - { apiGroups: [""], resources: [podtemplates], resourceNames: [addax-guard], verbs: [get, list, watch] }
+  - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
+  - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
+  - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
+---
+{{ include "addax.clusterBinding" "addax-cluster-controller" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: { name: addax-cluster-controller }
+rules:
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  # It sets the caBundle of these three objects.
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
+    resourceNames: [addax-webhook]
+    verbs: [get, list, watch, update]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [recurringjobs.addax.io]
+    verbs: [get, list, watch, update]
+{{- range list (list "Secret" "addax-ca") (list "ConfigMap" "addax-ca") (list "Secret" "addax-webhook") }}
+---
+# The cluster controller fills it, so that no key is in a manifest or in a Helm release.
+apiVersion: v1
+kind: {{ first . }}
+metadata: {{- include "addax.metadata" (last .) | nindent 2 }}
+{{- end }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "addax.metadata" "addax-cluster-controller" | nindent 2 }}
+spec:
+  selector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
+  # An old pod would overwrite the address that the new one has published.
+  strategy: { type: Recreate }
+  template:
+    metadata: { labels: {{ include "addax.podLabels" "addax-cluster-controller" }} }
+    spec:
+      serviceAccountName: addax-cluster-controller
+      {{- include "addax.placement" (list . .Values.controllers) | nindent 6 }}
+      containers:
+        - name: cluster-controller
+          {{- include "addax.image" (list . "addax") | nindent 10 }}
+          args: [cluster-controller, "--listen=$(POD_IP):7452", "--webhook=$(POD_IP):9443"]
+          env: {{- include "addax.env" . | nindent 12 }}
+          ports: [{ name: credentials, containerPort: 7452 }, { name: webhook, containerPort: 9443 }]
+          {{- include "addax.restricted" . | nindent 10 }}
+          resources: {{ toJson .Values.csi.resources }}
+          readinessProbe: { tcpSocket: { port: webhook } }
+---
+{{ .Files.Get "webhooks.yaml" }}
+---
+# A guard: the pod that a drain may not evict while its node is needed.
+apiVersion: v1
+kind: PodTemplate
+metadata: {{- include "addax.metadata" "addax-guard" | nindent 2 }}
+template:
+  metadata: { labels: { app.kubernetes.io/name: addax-guard, app.kubernetes.io/part-of: addax } }
+  spec:
+    automountServiceAccountToken: false
+    terminationGracePeriodSeconds: 0
+    tolerations: [{ operator: Exists }]
+    priorityClassName: {{ quote .Values.nodes.priorityClassName }}
+    {{- include "addax.pullSecrets" . | nindent 4 }}
+    containers:
+      - name: guard
+        image: {{ .Values.sidecars.pause }}
+        imagePullPolicy: {{ .Values.image.pullPolicy }}
+        # It does nothing.
+        {{- include "addax.restricted" . | nindent 8 }}
