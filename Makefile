@@ -12,7 +12,7 @@ TARGET = $(abspath $(or $(CARGO_TARGET_DIR),target))
 # Cargo derives the features of dependencies from the selected packages, and rebuilds them for each new selection. Every build
 # therefore selects the whole workspace, and names only targets. Optimized builds exclude the test harness and its test features.
 DEBUG = $(CARGO) build --workspace
-RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e
+RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e --exclude bench
 OPTIMIZED = $(TARGET)/$(PROFILE)
 
 .PHONY: help setup build programs images deb generated demo test test-all guest k8s csi-sanity sim fuzz coverage soak \
@@ -52,7 +52,7 @@ demo: build ## Run a replicated volume through failures on a temporary local clu
 test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tests by parts of their names
 	@mkdir -p $(TARGET)
 	$(DEBUG) --bins --tests --message-format json-render-diagnostics >$(TARGET)/test-binaries.json
-	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin engine-sim --bin engine-fleet --bin step)
+	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin mirror-sim --bin dataplane-sim --bin io-cost)
 	$(if $(filter all guest-latest kubelet,$(TIER)),$(MAKE) build)
 	$(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
 
@@ -73,12 +73,12 @@ ifeq ($(SIM),model)
 	$(RELEASE) --bin mirror-model
 	$(OPTIMIZED)/mirror-model
 else ifeq ($(SIM),fleet)
-	$(RELEASE) --bin engine-fleet
-	$(OPTIMIZED)/engine-fleet --seeds $(or $(SEEDS),0..200)
+	$(RELEASE) --bin dataplane-sim
+	$(OPTIMIZED)/dataplane-sim --seeds $(or $(SEEDS),0..200)
 else
 	$(if $(SIM),$(error SIM=$(SIM) is not a simulator; use fleet or model, or leave it unset))
-	$(RELEASE) --bin engine-sim
-	$(OPTIMIZED)/engine-sim --seeds $(or $(SEEDS),0..2000)
+	$(RELEASE) --bin mirror-sim
+	$(OPTIMIZED)/mirror-sim --seeds $(or $(SEEDS),0..2000)
 endif
 
 fuzz: ## Run every fuzzer for SECONDS=60 (needs cargo-fuzz and nightly Rust); FUZZER=mutation runs seeded mutations on stable Rust
@@ -87,12 +87,12 @@ ifeq ($(FUZZER),mutation)
 	ADDAX_FUZZ_PDUS=$(or $(FUZZ_PDUS),500000) $(CARGO) test --workspace --lib nvmf::tests::fuzz:: -- --nocapture
 	ADDAX_FUZZ_INPUTS=$(or $(FUZZ_KEYS),1000000) $(CARGO) test --workspace --test auth fuzz:: -- --nocapture
 else
-	cd spdk-engine/wire && for target in pdu sqe connect identify; do \
+	cd spdk-engine/nvme-wire && for target in pdu sqe connect identify; do \
 		$(CARGO) +nightly fuzz run $$target -- -max_total_time=$(SECONDS) || exit 1; done
-	cd spdk-engine/format && for target in super_block page image raid; do mkdir -p fuzz/corpus/$$target && \
+	cd spdk-engine/blobstore-format && for target in super_block page image raid; do mkdir -p fuzz/corpus/$$target && \
 		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
 			-max_total_time=$(SECONDS) || exit 1; done
-	cd spdk-engine/auth && for target in keys identity chap hello records; do mkdir -p fuzz/corpus/$$target && \
+	cd spdk-engine/nvme-auth && for target in keys identity chap hello records; do mkdir -p fuzz/corpus/$$target && \
 		$(CARGO) +nightly fuzz run $$target fuzz/corpus/$$target fuzz/seeds/$$target -- \
 			-max_total_time=$(SECONDS) || exit 1; done
 endif

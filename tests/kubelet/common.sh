@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What scripts for the cluster of tests/tests/guest/kubelet.rs share.
+# What scripts for the cluster of tests/e2e/tests/guest/kubelet.rs share.
 set -euo pipefail
 export ADDAX_KUBECONFIG=$KUBECONFIG
 

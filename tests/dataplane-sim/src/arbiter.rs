@@ -1,0 +1,91 @@
+//! The volume's record: it changes only by compare-and-swap, and the way there may be slow, cut, or lose the answer.
+
+use std::cell::RefCell;
+
+use addax_engine::reactor::Core;
+use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use mirror_sim::Rng;
+use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
+
+use crate::site::Site;
+
+/// The machine that the arbiter is on; it has no engine.
+pub const ARBITER: usize = 0;
+/// After how long an asker gives up.
+const DEADLINE_NS: Nanos = 2 * NANOS_PER_S;
+
+/// See the module.
+pub struct Arbiter {
+    record: RefCell<Config>,
+    rng: RefCell<Rng>,
+}
+
+impl Arbiter {
+    #[must_use]
+    pub fn new(record: Config, seed: u64) -> Self {
+        Self { record: RefCell::new(record), rng: RefCell::new(Rng::new(seed)) }
+    }
+
+    /// The record as it is.
+    #[must_use]
+    pub fn record(&self) -> Config {
+        self.record.borrow().clone()
+    }
+
+    async fn travel(&self, core: &Core) {
+        let takes = self.rng.borrow_mut().range(NANOS_PER_MS / 2, 5 * NANOS_PER_MS);
+        core.sleep(takes).await;
+    }
+
+    /// # Errors
+    /// When it cannot be reached.
+    pub async fn read(&self, core: &Core, site: &Site, from: usize) -> Result<Config, RecordError> {
+        self.travel(core).await;
+        if !site.cable.joined(from, ARBITER) {
+            core.sleep(DEADLINE_NS).await;
+            return Err(RecordError::Unavailable);
+        }
+        let record = self.record();
+        self.travel(core).await;
+        Ok(record)
+    }
+
+    /// Merges an engine's checkpoints into the record, if the engine reaches the arbiter and still owns the record.
+    pub fn record_checkpoints(&self, site: &Site, from: usize, of: &Config) {
+        let mut record = self.record.borrow_mut();
+        if site.cable.joined(from, ARBITER) && record.engine_instance == of.engine_instance {
+            record.keep_checkpoints(of);
+        }
+    }
+
+    /// Replaces the record if it is still the one expected.
+    pub async fn swap(
+        &self,
+        core: &Core,
+        site: &Site,
+        from: usize,
+        (expect, next): (&ConfigVersion, &Config),
+    ) -> SwapOutcome {
+        self.travel(core).await;
+        if !site.cable.joined(from, ARBITER) {
+            core.sleep(DEADLINE_NS).await;
+            return SwapOutcome::Unknown;
+        }
+        let late = self.rng.borrow_mut().permille(30);
+        if late {
+            core.sleep(DEADLINE_NS / 2).await;
+        }
+        let current = self.record();
+        let outcome = if current.version() == *expect {
+            site.tell(|| format!("record: {next:?}"));
+            let mut next = next.clone();
+            next.keep_checkpoints(&current);
+            *self.record.borrow_mut() = next;
+            SwapOutcome::Committed
+        } else {
+            SwapOutcome::Refused { current }
+        };
+        self.travel(core).await;
+        if late || !site.cable.joined(from, ARBITER) { SwapOutcome::Unknown } else { outcome }
+    }
+}

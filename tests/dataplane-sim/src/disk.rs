@@ -1,0 +1,245 @@
+//! The disk of a simulated machine, with a cache that loses what was not flushed.
+//!
+//! *What it is.* A [`Platter`] outlives processes and power. [`SimDisk`] is the device by which one process uses it.
+//!
+//! *When power is lost,* every block that was written since the last flush holds any of what it held since then, each block
+//! for itself: writes are lost, torn between blocks, and reordered. A block is written as a whole.
+//!
+//! *When things fail.* A disk may hang: what it is given is answered when that is over.
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use addax_engine::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes};
+use addax_engine::reactor::Core;
+use addax_engine::reactor::driver::Nanos;
+use mirror_sim::Rng;
+use nvme_wire::Status;
+use serde_json::Value;
+use uuid::Uuid;
+
+/// Bytes of a block, which power never splits.
+pub const BLOCK_BYTES: usize = 4096;
+/// What an I/O takes at least and at most.
+const LATENCY_NS: (Nanos, Nanos) = (15_000, 120_000);
+
+type Block = Option<Arc<[u8]>>;
+
+#[derive(Debug)]
+struct Medium {
+    blocks: BTreeMap<u64, Arc<[u8]>>,
+    /// What blocks held since they were last certain to be kept: the oldest first, with the number of the write.
+    unflushed: BTreeMap<u64, Vec<(u64, Block)>>,
+    writes: u64,
+    rng: Rng,
+    hangs_until: Nanos,
+    /// It says that it has flushed, and has not.
+    lies: bool,
+}
+
+/// What a disk holds; see the module.
+#[derive(Debug, Clone)]
+pub struct Platter(Arc<Mutex<Medium>>);
+
+impl Medium {
+    fn write(&mut self, lba: u64, block: Block) {
+        self.writes += 1;
+        let before = self.blocks.get(&lba).cloned();
+        let versions = self.unflushed.entry(lba).or_insert_with(|| vec![(0, before)]);
+        versions.push((self.writes, block.clone()));
+        match block {
+            Some(block) => self.blocks.insert(lba, block),
+            None => self.blocks.remove(&lba),
+        };
+    }
+
+    /// Writes up to this one are kept for certain, of all blocks or of some.
+    fn keep(&mut self, upto: u64, range: std::ops::Range<u64>) {
+        if self.lies {
+            return;
+        }
+        for (_, versions) in self.unflushed.range_mut(range) {
+            let last = versions.iter().rposition(|(write, _)| *write <= upto).unwrap_or(0);
+            versions.drain(..last);
+        }
+        self.unflushed.retain(|_, versions| versions.len() > 1);
+    }
+}
+
+impl Platter {
+    /// An empty disk, whose times and losses are drawn by `seed`.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self(Arc::new(Mutex::new(Medium {
+            blocks: BTreeMap::new(),
+            unflushed: BTreeMap::new(),
+            writes: 0,
+            rng: Rng::new(seed),
+            hangs_until: 0,
+            lies: false,
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Medium> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The machine loses power.
+    pub fn lose_power(&self) {
+        let mut medium = self.lock();
+        let Medium { blocks, unflushed, rng, .. } = &mut *medium;
+        for (lba, versions) in std::mem::take(unflushed) {
+            let kept = rng.index(versions.len());
+            match versions.into_iter().nth(kept).and_then(|(_, block)| block) {
+                Some(block) => blocks.insert(lba, block),
+                None => blocks.remove(&lba),
+            };
+        }
+    }
+
+    /// From now on flushes do nothing.
+    pub fn lie(&self) {
+        self.lock().lies = true;
+    }
+
+    /// Nothing is answered until then.
+    pub fn hang_until(&self, at: Nanos) {
+        self.lock().hangs_until = at;
+    }
+}
+
+/// A process's device on a platter.
+#[derive(Debug)]
+pub struct SimDisk {
+    info: BdevInfo,
+    platter: Platter,
+}
+
+impl SimDisk {
+    /// A device of so many blocks.
+    #[must_use]
+    pub fn new(name: &str, uuid: Uuid, num_blocks: u64, platter: Platter) -> Self {
+        let io_types = IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE };
+        let info = BdevInfo {
+            name: name.to_owned(),
+            product_name: "Simulated disk",
+            uuid,
+            block_size: BLOCK_BYTES as u32,
+            num_blocks,
+            physical_block_size: BLOCK_BYTES as u32,
+            optimal_io_boundary: 0,
+            io_types,
+            write_cache: true,
+        };
+        Self { info, platter }
+    }
+}
+
+impl Bdev for SimDisk {
+    fn info(&self) -> BdevInfo {
+        self.info.clone()
+    }
+    fn num_blocks(&self) -> u64 {
+        self.info.num_blocks
+    }
+    fn open(&self, _core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
+        Ok(Rc::new(SimChannel(self.platter.clone())))
+    }
+    fn unmap_reads_zeroes(&self) -> bool {
+        true
+    }
+    fn config(&self) -> Option<(&'static str, Value)> {
+        None
+    }
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+}
+
+struct SimChannel(Platter);
+
+impl SimChannel {
+    fn run(medium: &mut Medium, io: &Io) -> Status {
+        let range = io.lba..io.lba + io.blocks;
+        match io.op {
+            IoOp::Read => {
+                let bytes: Vec<u8> = range.flat_map(|lba| read(medium, lba).to_vec()).collect();
+                let mut at = 0;
+                for buf in &io.bufs {
+                    buf.copy_from(&bytes[at..at + buf.len()], 0);
+                    at += buf.len();
+                }
+            }
+            IoOp::Write { .. } => {
+                let bytes: Vec<u8> = io.bufs.iter().flat_map(|buf| buf.to_vec()).collect();
+                for (lba, block) in range.zip(bytes.chunks(BLOCK_BYTES)) {
+                    medium.write(lba, Some(block.into()));
+                }
+            }
+            IoOp::Unmap | IoOp::WriteZeroes => range.for_each(|lba| medium.write(lba, None)),
+            IoOp::Flush | IoOp::Reset => {}
+            IoOp::Compare | IoOp::Hash => return Status::INVALID_OPCODE.with_dnr(),
+        }
+        Status::SUCCESS
+    }
+}
+
+fn read(medium: &Medium, lba: u64) -> Arc<[u8]> {
+    medium.blocks.get(&lba).cloned().unwrap_or_else(|| Arc::new([0; BLOCK_BYTES]))
+}
+
+impl Channel for SimChannel {
+    fn submit(&self, core: &Core, io: Io) {
+        let (platter, now) = (self.0.clone(), core.now());
+        let mut medium = platter.lock();
+        let status = Self::run(&mut medium, &io);
+        let writes = medium.writes;
+        let takes = medium.rng.range(LATENCY_NS.0, LATENCY_NS.1) + medium.hangs_until.saturating_sub(now);
+        drop(medium);
+        let waiting = RefCell::new(Some(io));
+        let answer = move |core: &Core| {
+            let Some(io) = waiting.borrow_mut().take() else { return };
+            match io.op {
+                IoOp::Flush => platter.lock().keep(writes, 0..u64::MAX),
+                IoOp::Write { fua: true } => platter.lock().keep(writes, io.lba..io.lba + io.blocks),
+                _ => {}
+            }
+            core.complete(io, status);
+        };
+        core.after(takes, Rc::new(answer));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn block(byte: u8) -> Block {
+        Some(Arc::from(vec![byte; BLOCK_BYTES]))
+    }
+
+    #[test]
+    fn power_takes_only_what_was_not_flushed() {
+        let mut kept = std::collections::BTreeSet::new();
+        for seed in 0..64 {
+            let platter = Platter::new(seed);
+            let mut medium = platter.lock();
+            medium.write(1, block(1));
+            medium.write(2, block(2));
+            let flushed = medium.writes;
+            medium.write(1, block(3));
+            medium.write(1, block(4));
+            medium.keep(flushed, 0..u64::MAX);
+            drop(medium);
+            platter.lose_power();
+            let medium = platter.lock();
+            assert_eq!(read(&medium, 2)[0], 2);
+            kept.insert(read(&medium, 1)[0]);
+        }
+        assert_eq!(kept, [1, 3, 4].into(), "each version since the flush is possible, and nothing older");
+    }
+}

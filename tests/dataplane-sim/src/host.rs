@@ -1,0 +1,292 @@
+//! Hosts that write and read through the product's own initiator, and judge every read.
+//!
+//! *What it is.* Two machines whose engines attach the volume in turns, and clients on them. A block holds one number, over and over;
+//! every write has a number of its own. Two writes of one block are never under way together: an initiator may send a write
+//! again whose answer was lost, and nobody may have written between the two.
+//!
+//! *When things fail.* A write that ends with an error may have happened or not. When the volume is served elsewhere, somebody
+//! goes on to read from the old engine for a moment; then that path is given up, and whatever was under way with it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use addax_engine::bdev::awaited;
+use addax_engine::bdev::registry::Entry;
+use addax_engine::bdev::{Bufs, Chan, IoOp};
+use addax_engine::reactor::Core;
+use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
+use addax_hugepages::Buf;
+use mirror_sim::Rng;
+use mirror_sim::history::{FIRST_STAMP, History};
+use serde_json::{Value, json};
+
+use crate::disk::BLOCK_BYTES;
+use crate::net::address;
+use crate::site::{CallError, Site};
+use crate::volume::{NQN, PORT, Serving};
+
+/// How long a host goes on with an engine that was replaced.
+const LINGERS_NS: Nanos = 400 * NANOS_PER_MS;
+/// Most blocks of one command.
+const BLOCKS_MAX: u64 = 4;
+
+/// See the module.
+pub struct Hosts {
+    /// They take turns: an initiator has one path to a volume at a time.
+    machines: [usize; 2],
+    /// Blocks of the volume, and every so many of them are used.
+    blocks: u64,
+    history: RefCell<History>,
+    stamp: Cell<u64>,
+    /// The number of the path in use, which is also its turn, and the volume there.
+    path: RefCell<Option<(u64, Arc<Entry>)>>,
+    paths: Cell<u64>,
+    active: Cell<usize>,
+    writing: RefCell<BTreeSet<u64>>,
+    stopped: Cell<bool>,
+    pub commands: Cell<u64>,
+    pub errors: Cell<u64>,
+    pub wrong: RefCell<Option<String>>,
+}
+
+fn buffer(bytes: &[u8]) -> Bufs {
+    Bufs::from_iter([Buf::copy_of(bytes).into_slice()])
+}
+
+/// All bytes of a device; none when it cannot be read.
+pub async fn read_whole(core: &Core, entry: &Arc<Entry>, bytes: u64) -> Option<Vec<u8>> {
+    const PART: u64 = 32;
+    let chan = entry.open(core).ok()?;
+    let mut whole = Vec::new();
+    for lba in (0..bytes / BLOCK_BYTES as u64).step_by(PART as usize) {
+        let bufs = buffer(&vec![0; PART as usize * BLOCK_BYTES]);
+        let status = awaited::run(core, &chan, IoOp::Read, (lba, PART), bufs.clone()).await;
+        if !status.is_success() {
+            chan.close(core);
+            return None;
+        }
+        whole.extend(bufs.iter().flat_map(|buf| buf.to_vec()));
+    }
+    chan.close(core);
+    Some(whole)
+}
+
+impl Hosts {
+    #[must_use]
+    pub fn new(machines: [usize; 2], blocks: u64) -> Self {
+        Self {
+            machines,
+            blocks,
+            history: RefCell::default(),
+            stamp: Cell::new(FIRST_STAMP),
+            path: RefCell::default(),
+            paths: Cell::new(0),
+            active: Cell::new(0),
+            writing: RefCell::default(),
+            stopped: Cell::new(false),
+            commands: Cell::new(0),
+            errors: Cell::new(0),
+            wrong: RefCell::default(),
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.stamp.set(self.stamp.get() + 1);
+        self.stamp.get()
+    }
+
+    fn fail(&self, what: String) {
+        self.wrong.borrow_mut().get_or_insert(what);
+    }
+
+    fn machine(&self, path: u64) -> usize {
+        self.machines[usize::from(path % 2 == 1)]
+    }
+
+    /// The machine whose clients have the volume now.
+    #[must_use]
+    pub fn machine_in_use(&self) -> usize {
+        self.machine(self.paths.get())
+    }
+
+    /// Gives a path up, with all that is under way there.
+    async fn leave(&self, core: &Core, site: &Site, path: u64) {
+        let name = json!({ "name": format!("v{path}") });
+        // It may have been given up before.
+        let _ = site.call(core, self.machine(path), "bdev_nvme_detach_controller", name).await;
+    }
+
+    /// Takes the path to this engine, and leaves the one that there was: a little later, where nobody has to have left before.
+    ///
+    /// # Errors
+    /// When the initiator refuses.
+    pub async fn attach(self: &Rc<Self>, core: &Core, site: &Rc<Site>, serving: &Serving) -> Result<(), CallError> {
+        let left = self.paths.get();
+        let path = left + 1;
+        self.paths.set(path);
+        let old = self.path.borrow_mut().take();
+        if serving.hosts_must_detach {
+            self.leave(core, site, left).await;
+            while self.active.get() > 0 {
+                core.sleep(NANOS_PER_MS).await;
+            }
+            site.tell(|| "hosts begin anew: no copy was certain to hold what they were told".to_owned());
+            if let Err(contradiction) = self.history.borrow().check() {
+                self.fail(contradiction.to_string());
+            }
+            self.history.borrow_mut().restart_after_power_loss(self.blocks);
+            site.call(core, serving.machine, "addax_mirror_hosts_detached", json!({ "name": "v.v" })).await?;
+        }
+        // This machine's turn before; long over, unless engines follow one another fast.
+        self.leave(core, site, path.saturating_sub(2)).await;
+        let (name, machine) = (format!("v{path}"), self.machine(path));
+        let params = json!({ "name": name, "trtype": "TCP", "adrfam": "ipv4",
+            "traddr": address(serving.machine, PORT).ip().to_string(), "trsvcid": PORT.to_string(), "subnqn": NQN,
+            "hostnqn": "nqn.2026-11.io.addax:fleet:host", "ctrlr_loss_timeout_sec": -1, "reconnect_delay_sec": 1 });
+        let devices: Value = site.call(core, machine, "bdev_nvme_attach_controller", params).await?;
+        let entry = site.process(machine).and_then(|p| p.app.registry().find(devices[0].as_str()?));
+        let entry = entry.ok_or_else(|| CallError::Refused("the volume has no namespace".to_owned()))?;
+        *self.path.borrow_mut() = Some((path, entry));
+        site.tell(|| format!("hosts use {}", serving.instance));
+        if let (Some((_, old)), Some(process)) = (old, site.process(self.machine(left))) {
+            let there = process.app.core();
+            for place in (0..self.blocks).step_by(64) {
+                there.spawn(Rc::clone(self).linger(there.clone(), Arc::clone(&old), place));
+            }
+        }
+        let (hosts, core, site) = (Rc::clone(self), core.clone(), Rc::clone(site));
+        core.clone().spawn(async move {
+            core.sleep(LINGERS_NS).await;
+            hosts.leave(&core, &site, left).await;
+        });
+        Ok(())
+    }
+
+    /// Reads from an engine that was replaced, until that path is gone. Whatever it says has to be true.
+    async fn linger(self: Rc<Self>, core: Core, old: Arc<Entry>, place: u64) {
+        let Ok(chan) = old.open(&core) else { return };
+        self.active.set(self.active.get() + 1);
+        let until = core.now() + LINGERS_NS;
+        while core.now() < until && !self.stopped.get() && self.read(&core, &chan, place..place + BLOCKS_MAX).await {
+            core.sleep(NANOS_PER_MS).await;
+        }
+        chan.close(&core);
+        self.active.set(self.active.get() - 1);
+    }
+
+    /// Ends all clients.
+    pub fn stop(&self) {
+        self.stopped.set(true);
+    }
+
+    #[must_use]
+    pub fn are_done(&self) -> bool {
+        self.active.get() == 0
+    }
+
+    fn is_current(&self, path: u64) -> bool {
+        !self.stopped.get() && self.path.borrow().as_ref().is_some_and(|(now, _)| *now == path)
+    }
+
+    /// One client, on one of the machines.
+    pub async fn client(self: Rc<Self>, machine: usize, core: Core, mut rng: Rng) {
+        while !self.stopped.get() {
+            let path = self.path.borrow().clone().filter(|(path, _)| self.machine(*path) == machine);
+            let Some((path, chan)) = path.and_then(|(path, entry)| Some((path, entry.open(&core).ok()?))) else {
+                core.sleep(NANOS_PER_MS).await;
+                continue;
+            };
+            self.active.set(self.active.get() + 1);
+            while self.is_current(path) {
+                self.command(&core, &chan, &mut rng).await;
+                core.sleep(rng.range(0, 15 * NANOS_PER_MS)).await;
+            }
+            chan.close(&core);
+            self.active.set(self.active.get() - 1);
+        }
+    }
+
+    async fn command(&self, core: &Core, chan: &Chan, rng: &mut Rng) {
+        // A few places in every region, so that commands meet.
+        let (place, count) = (rng.range(0, self.blocks / 64) * 64 + rng.range(0, 8), rng.range(1, BLOCKS_MAX + 1));
+        let range = place..place + count;
+        self.commands.set(self.commands.get() + 1);
+        match rng.range(0, 100) {
+            0..45 => {
+                self.read(core, chan, range).await;
+            }
+            45..90 if !range.clone().any(|block| self.writing.borrow().contains(&block)) => {
+                self.write(core, chan, range).await;
+            }
+            _ => {
+                let start = self.now();
+                if awaited::run(core, chan, IoOp::Flush, (0, 0), Bufs::new()).await.is_success() {
+                    self.history.borrow_mut().flushed(start);
+                } else {
+                    self.errors.set(self.errors.get() + 1);
+                }
+            }
+        }
+    }
+
+    async fn write(&self, core: &Core, chan: &Chan, range: std::ops::Range<u64>) {
+        let value = self.now();
+        self.writing.borrow_mut().extend(range.clone());
+        range.clone().for_each(|block| self.history.borrow_mut().write_begins(block, value, value));
+        let count = range.end - range.start;
+        let bytes = value.to_le_bytes().repeat(count as usize * BLOCK_BYTES / 8);
+        let status = awaited::run(core, chan, IoOp::Write { fua: false }, (range.start, count), buffer(&bytes)).await;
+        if status.is_success() {
+            let end = self.now();
+            range.clone().for_each(|block| self.history.borrow_mut().write_ends(block, value, end));
+        } else {
+            self.errors.set(self.errors.get() + 1);
+        }
+        self.writing.borrow_mut().retain(|block| !range.contains(block));
+    }
+
+    /// Whether it was answered.
+    async fn read(&self, core: &Core, chan: &Chan, range: std::ops::Range<u64>) -> bool {
+        let (start, count) = (self.now(), range.end - range.start);
+        let bufs = buffer(&vec![0xEE; count as usize * BLOCK_BYTES]);
+        let status = awaited::run(core, chan, IoOp::Read, (range.start, count), bufs.clone()).await;
+        if !status.is_success() {
+            self.errors.set(self.errors.get() + 1);
+            return false;
+        }
+        let end = self.now();
+        let bytes: Vec<u8> = bufs.iter().flat_map(|buf| buf.to_vec()).collect();
+        for (block, bytes) in range.zip(bytes.chunks(BLOCK_BYTES)) {
+            let (words, _) = bytes.as_chunks::<8>();
+            let value = u64::from_le_bytes(words[0]);
+            if words.iter().any(|word| u64::from_le_bytes(*word) != value) {
+                self.fail(format!("block {block} is torn"));
+            }
+            if let Err(contradiction) = self.history.borrow_mut().read(block, value, start, end) {
+                self.fail(contradiction.to_string());
+            }
+        }
+        true
+    }
+
+    /// Reads every block once more, and judges all that was ever seen.
+    ///
+    /// # Errors
+    /// What was wrong.
+    pub async fn judge(&self, core: &Core) -> Result<(), String> {
+        let entry = self.path.borrow().as_ref().map(|(_, entry)| Arc::clone(entry)).ok_or("hosts have no path")?;
+        let chan = entry.open(core).map_err(|e| e.to_string())?;
+        for block in (0..self.blocks).step_by(BLOCKS_MAX as usize) {
+            if !self.read(core, &chan, block..block + BLOCKS_MAX).await {
+                self.fail(format!("block {block} cannot be read after the last fault"));
+            }
+        }
+        chan.close(core);
+        match self.wrong.borrow().clone() {
+            Some(wrong) => Err(wrong),
+            None => self.history.borrow().check().map_err(|contradiction| contradiction.to_string()),
+        }
+    }
+}

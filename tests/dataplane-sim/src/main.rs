@@ -1,0 +1,60 @@
+//! `dataplane-sim`: runs seeds, one process for all.
+
+use std::ops::Range;
+use std::process::ExitCode;
+
+use clap::Parser;
+
+/// Runs whole engines on simulated machines whose disks, network and power fail
+#[derive(Parser, Debug)]
+#[command(after_help = "Example: dataplane-sim --seeds 0..100")]
+struct Args {
+    /// Seeds: a range `A..B` (without B) or one number.
+    #[arg(long, default_value = "0..20", value_parser = parse_seeds)]
+    seeds: Range<u64>,
+    /// Print one line per event: time in milliseconds, what.
+    #[arg(long)]
+    trace: bool,
+    /// Break a promise of the surroundings on purpose.
+    #[arg(long)]
+    broken: Option<dataplane_sim::Broken>,
+}
+
+fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
+    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?}: `A..B` or one number is allowed"));
+    match text.split_once("..") {
+        Some((from, to)) => Ok(number(from)?..number(to)?),
+        None => number(text).map(|seed| seed..seed + 1),
+    }
+}
+
+fn main() -> ExitCode {
+    let args = Args::parse();
+    let (mut failed, mut sum) = (0, dataplane_sim::Outcome::default());
+    for seed in args.seeds.clone() {
+        match dataplane_sim::run(seed, args.trace, args.broken) {
+            Ok(outcome) => {
+                sum.commands += outcome.commands;
+                sum.errors += outcome.errors;
+                sum.openings += outcome.openings;
+                sum.faults += outcome.faults;
+                sum.took_ns += outcome.took_ns;
+            }
+            Err(error) => {
+                failed += 1;
+                println!("seed {seed} FAILED: {error}\nagain, with every event: dataplane-sim --seeds {seed} --trace");
+            }
+        }
+    }
+    println!(
+        "seeds {}..{}: {failed} failed; {} commands, {} ended with an error, {} faults, {} openings in {} simulated seconds",
+        args.seeds.start,
+        args.seeds.end,
+        sum.commands,
+        sum.errors,
+        sum.faults,
+        sum.openings,
+        sum.took_ns / 1_000_000_000
+    );
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

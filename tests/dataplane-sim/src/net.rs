@@ -1,0 +1,444 @@
+//! The network between simulated machines: byte streams that are delayed, split, held back by cuts and reset.
+//!
+//! *What it is.* [`Cable`] is all of it; [`Cable::net`] is one machine's side, the seam that its engine gets. Machine `n` has
+//! the address `10.0.0.n`.
+//!
+//! *Invariants.* A connection delivers what was sent, in order and once, or ends. Nothing arrives before its time, nor while the
+//! two machines are cut apart: it arrives when they are joined again, as TCP would send it once more.
+//!
+//! *When things fail.* A process that ends resets its connections. A machine without power says nothing: its peers hear
+//! of it when it is back, if they have not given up by then.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::RawFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use addax_engine::reactor::driver::Nanos;
+use addax_engine::reactor::net::{self, Piece};
+use addax_hugepages::Memory;
+use mirror_sim::Rng;
+
+/// Most bytes on the way in one direction: what socket buffers hold.
+const WINDOW_BYTES: usize = 512 << 10;
+/// What a message takes at least and at most.
+const LATENCY_NS: (Nanos, Nanos) = (20_000, 150_000);
+
+/// Address of a machine.
+#[must_use]
+pub fn address(machine: usize, port: u16) -> SocketAddr {
+    // There are a handful of machines.
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, machine as u8)), port)
+}
+
+fn machine_of(address: SocketAddr) -> usize {
+    match address.ip() {
+        IpAddr::V4(ip) => usize::from(ip.octets()[3]),
+        IpAddr::V6(_) => usize::MAX,
+    }
+}
+
+#[derive(Debug)]
+struct End {
+    machine: usize,
+    other_machine: usize,
+    /// The other end; none once it is closed.
+    other: Option<RawFd>,
+    inbox: VecDeque<(Nanos, Vec<u8>)>,
+    /// Bytes taken of the first of them.
+    taken: usize,
+    /// Bytes in all of them.
+    waiting: usize,
+    /// When the handshake is over.
+    ready_at: Nanos,
+    refused: bool,
+    /// When the end of the stream arrives.
+    ends_at: Option<Nanos>,
+    /// When a reset arrives.
+    reset_at: Option<Nanos>,
+    local: SocketAddr,
+    remote: SocketAddr,
+}
+
+#[derive(Debug)]
+struct Listening {
+    machine: usize,
+    address: SocketAddr,
+    queue: VecDeque<(Nanos, RawFd)>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    now: Nanos,
+    rng: Rng,
+    next_fd: RawFd,
+    ends: BTreeMap<RawFd, End>,
+    listeners: BTreeMap<RawFd, Listening>,
+    /// Pairs of machines that do not hear each other; the smaller one first.
+    cuts: BTreeSet<(usize, usize)>,
+    dark: BTreeSet<usize>,
+}
+
+/// The whole network; see the module.
+#[derive(Debug, Clone)]
+pub struct Cable(Arc<Mutex<Inner>>);
+
+fn pair(a: usize, b: usize) -> (usize, usize) {
+    (a.min(b), a.max(b))
+}
+
+impl Inner {
+    fn latency(&mut self) -> Nanos {
+        self.rng.range(LATENCY_NS.0, LATENCY_NS.1)
+    }
+
+    fn joined(&self, end: &End) -> bool {
+        !self.cuts.contains(&pair(end.machine, end.other_machine))
+    }
+
+    fn has_come(&self, end: &End, at: Option<Nanos>) -> bool {
+        at.is_some_and(|at| at <= self.now) && self.joined(end)
+    }
+
+    fn is_reset(&self, end: &End) -> bool {
+        end.refused && end.ready_at <= self.now || self.has_come(end, end.reset_at)
+    }
+
+    fn readable(&self, fd: RawFd) -> bool {
+        if let Some(listener) = self.listeners.get(&fd) {
+            return listener.queue.front().is_some_and(|(at, _)| *at <= self.now);
+        }
+        self.ends.get(&fd).is_none_or(|end| {
+            let first = end.inbox.front().map(|(at, _)| *at).or(end.ends_at);
+            self.is_reset(end) || self.has_come(end, first)
+        })
+    }
+
+    fn room(&self, end: &End) -> usize {
+        let waiting = end.other.and_then(|other| self.ends.get(&other)).map_or(0, |other| other.waiting);
+        WINDOW_BYTES.saturating_sub(waiting)
+    }
+
+    fn writable(&self, fd: RawFd) -> bool {
+        self.ends.get(&fd).is_none_or(|end| {
+            self.is_reset(end)
+                || (!end.refused && end.ready_at <= self.now && (end.other.is_none() || self.room(end) > 0))
+        })
+    }
+
+    /// Ends one end; the other hears of it, at once or never.
+    fn close(&mut self, fd: RawFd, silent: bool, reset: bool) {
+        let Some(end) = self.ends.remove(&fd) else { return };
+        let at = self.now + self.latency();
+        let Some(other) = end.other.and_then(|other| self.ends.get_mut(&other)) else { return };
+        other.other = None;
+        if !silent {
+            let last = other.inbox.back().map_or(at, |(last, _)| at.max(*last));
+            *(if reset { &mut other.reset_at } else { &mut other.ends_at }) = Some(last);
+        }
+    }
+}
+
+impl Cable {
+    /// A network whose delays are drawn by `seed`.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self(Arc::new(Mutex::new(Inner {
+            now: 0,
+            rng: Rng::new(seed),
+            next_fd: 0,
+            ends: BTreeMap::new(),
+            listeners: BTreeMap::new(),
+            cuts: BTreeSet::new(),
+            dark: BTreeSet::new(),
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The seam for the engine of a machine.
+    #[must_use]
+    pub fn net(&self, machine: usize) -> Net {
+        Net { cable: self.clone(), machine }
+    }
+
+    /// The time now.
+    #[must_use]
+    pub fn now(&self) -> Nanos {
+        self.lock().now
+    }
+
+    pub(crate) fn set_now(&self, now: Nanos) {
+        self.lock().now = now;
+    }
+
+    /// When something arrives next.
+    #[must_use]
+    pub fn next_arrival(&self) -> Option<Nanos> {
+        let inner = self.lock();
+        let ends = inner.ends.values().filter(|end| inner.joined(end)).flat_map(|end| {
+            [end.inbox.front().map(|(at, _)| *at), Some(end.ready_at), end.ends_at, end.reset_at].into_iter().flatten()
+        });
+        let callers = inner.listeners.values().filter_map(|l| l.queue.front().map(|(at, _)| *at));
+        ends.chain(callers).filter(|at| *at > inner.now).min()
+    }
+
+    /// Cuts two machines apart, or joins them again.
+    pub fn cut(&self, a: usize, b: usize, apart: bool) {
+        let mut inner = self.lock();
+        if apart {
+            inner.cuts.insert(pair(a, b));
+        } else {
+            inner.cuts.remove(&pair(a, b));
+        }
+    }
+
+    /// Whether two machines hear each other.
+    #[must_use]
+    pub fn joined(&self, a: usize, b: usize) -> bool {
+        let inner = self.lock();
+        !inner.cuts.contains(&pair(a, b)) && !inner.dark.contains(&a) && !inner.dark.contains(&b)
+    }
+
+    /// Resets all connections between two machines.
+    pub fn reset(&self, a: usize, b: usize) {
+        let mut inner = self.lock();
+        let at = inner.now;
+        for end in inner.ends.values_mut().filter(|end| pair(end.machine, end.other_machine) == pair(a, b)) {
+            end.reset_at = Some(at);
+        }
+    }
+
+    /// The engine of a machine has ended, or the machine has lost power.
+    pub fn ended(&self, machine: usize, power: bool) {
+        let mut inner = self.lock();
+        inner.listeners.retain(|_, listener| listener.machine != machine);
+        let ends: Vec<RawFd> = inner.ends.iter().filter(|(_, e)| e.machine == machine).map(|(fd, _)| *fd).collect();
+        ends.into_iter().for_each(|fd| inner.close(fd, power, true));
+        if power {
+            inner.dark.insert(machine);
+        }
+    }
+
+    /// A machine has power again: whoever still talks to what it was is told that there is no such connection.
+    pub fn lit(&self, machine: usize) {
+        let mut inner = self.lock();
+        if !inner.dark.remove(&machine) {
+            return;
+        }
+        let at = inner.now + inner.latency();
+        for end in inner.ends.values_mut() {
+            if end.other.is_none() && end.other_machine == machine && end.ends_at.is_none() {
+                end.reset_at.get_or_insert(at);
+            }
+        }
+    }
+
+    pub(crate) fn readable(&self, fd: RawFd) -> bool {
+        self.lock().readable(fd)
+    }
+
+    pub(crate) fn writable(&self, fd: RawFd) -> bool {
+        self.lock().writable(fd)
+    }
+}
+
+/// One machine's side.
+#[derive(Debug, Clone)]
+pub struct Net {
+    cable: Cable,
+    machine: usize,
+}
+
+impl net::Net for Net {
+    fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn net::Listener>> {
+        let mut inner = self.cable.lock();
+        if inner.listeners.values().any(|l| l.machine == self.machine && l.address == address) {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+        inner.next_fd += 1;
+        let fd = inner.next_fd;
+        inner.listeners.insert(fd, Listening { machine: self.machine, address, queue: VecDeque::new() });
+        Ok(Box::new(Listener { cable: self.cable.clone(), fd, address }))
+    }
+
+    fn connect(&self, to: SocketAddr, _from: Option<SocketAddr>) -> io::Result<Box<dyn net::Stream>> {
+        let mut inner = self.cable.lock();
+        let there = machine_of(to);
+        let (fd, theirs) = (inner.next_fd + 1, inner.next_fd + 2);
+        inner.next_fd += 2;
+        let arrives = inner.now + inner.latency();
+        let answered = arrives + inner.latency();
+        let local = address(self.machine, 40_000 + (fd % 20_000) as u16);
+        let silent = inner.dark.contains(&there) || inner.cuts.contains(&pair(self.machine, there));
+        let listener = inner.listeners.values_mut().find(|l| l.machine == there && l.address.port() == to.port());
+        let found = listener.filter(|_| !silent).map(|l| l.queue.push_back((arrives, theirs))).is_some();
+        let end = |machine, other_machine, other, ready_at, local, remote| End {
+            machine,
+            other_machine,
+            other,
+            inbox: VecDeque::new(),
+            taken: 0,
+            waiting: 0,
+            ready_at,
+            refused: false,
+            ends_at: None,
+            reset_at: None,
+            local,
+            remote,
+        };
+        if found {
+            inner.ends.insert(theirs, end(there, self.machine, Some(fd), arrives, to, local));
+        }
+        // Nobody answers at all where there is no way.
+        let ready_at = if silent { Nanos::MAX } else { answered };
+        let mut ours = end(self.machine, there, found.then_some(theirs), ready_at, local, to);
+        ours.refused = !found;
+        inner.ends.insert(fd, ours);
+        Ok(Box::new(Stream { cable: self.cable.clone(), fd }))
+    }
+}
+
+#[derive(Debug)]
+struct Listener {
+    cable: Cable,
+    fd: RawFd,
+    address: SocketAddr,
+}
+
+impl net::Listener for Listener {
+    fn accept(&mut self) -> io::Result<Box<dyn net::Stream>> {
+        let mut inner = self.cable.lock();
+        let now = inner.now;
+        let queue = inner.listeners.get_mut(&self.fd).map(|l| &mut l.queue);
+        let caller = queue.and_then(|queue| queue.pop_front_if(|(at, _)| *at <= now));
+        let (_, fd) = caller.ok_or(io::ErrorKind::WouldBlock)?;
+        Ok(Box::new(Stream { cable: self.cable.clone(), fd }))
+    }
+    fn raw(&self) -> RawFd {
+        self.fd
+    }
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.address)
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        let mut inner = self.cable.lock();
+        let callers = inner.listeners.remove(&self.fd).map(|l| l.queue).unwrap_or_default();
+        callers.into_iter().for_each(|(_, fd)| inner.close(fd, false, true));
+    }
+}
+
+#[derive(Debug)]
+struct Stream {
+    cable: Cable,
+    fd: RawFd,
+}
+
+impl Stream {
+    fn take(&self, mut put: impl FnMut(&[u8]) -> usize) -> io::Result<usize> {
+        let mut inner = self.cable.lock();
+        let end = inner.ends.get(&self.fd).ok_or(io::ErrorKind::ConnectionReset)?;
+        if inner.is_reset(end) {
+            return Err(io::ErrorKind::ConnectionReset.into());
+        }
+        let first = end.inbox.front().map(|(at, _)| *at);
+        if !inner.has_come(end, first.or(end.ends_at)) {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let Some(end) = inner.ends.get_mut(&self.fd) else { return Ok(0) };
+        let Some((_, bytes)) = end.inbox.front() else { return Ok(0) };
+        let (length, count) = (bytes.len(), put(&bytes[end.taken..]));
+        end.taken += count;
+        end.waiting -= count;
+        if end.taken == length {
+            end.taken = 0;
+            end.inbox.pop_front();
+        }
+        Ok(count)
+    }
+}
+
+impl net::Stream for Stream {
+    fn recv(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.take(|from| {
+            let count = from.len().min(into.len());
+            into[..count].copy_from_slice(&from[..count]);
+            count
+        })
+    }
+
+    fn recv_split(&mut self, into: &Memory, then: &mut [u8]) -> io::Result<usize> {
+        self.take(|from| {
+            let direct = from.len().min(into.len());
+            into.copy_from(&from[..direct], 0);
+            let beyond = (from.len() - direct).min(then.len());
+            then[..beyond].copy_from_slice(&from[direct..direct + beyond]);
+            direct + beyond
+        })
+    }
+
+    fn send(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize> {
+        let mut inner = self.cable.lock();
+        let end = inner.ends.get(&self.fd).ok_or(io::ErrorKind::BrokenPipe)?;
+        if inner.is_reset(end) || (end.other.is_none() && end.ends_at.is_some()) {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        if end.ready_at > inner.now {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let (room, other) = (inner.room(end), end.other);
+        let mut bytes = Vec::new();
+        for piece in pieces {
+            match piece {
+                Piece::Bytes(part) => bytes.extend_from_slice(part),
+                Piece::Memory(memory) => memory.for_each_chunk(|part| bytes.extend_from_slice(part)),
+            }
+        }
+        // Now and then a socket takes only a part.
+        let most =
+            if inner.rng.permille(30) { inner.rng.range(1, bytes.len() as u64 + 1) as usize } else { bytes.len() };
+        bytes.truncate(most.min(room));
+        if bytes.is_empty() {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let count = bytes.len();
+        let at = inner.now + inner.latency();
+        // Without power at the other end it is sent, and lost.
+        if let Some(other) = other.and_then(|other| inner.ends.get_mut(&other)) {
+            let at = other.inbox.back().map_or(at, |(last, _)| at.max(*last));
+            other.waiting += count;
+            other.inbox.push_back((at, bytes));
+        }
+        Ok(count)
+    }
+
+    fn connect_result(&mut self) -> io::Result<()> {
+        let inner = self.cable.lock();
+        match inner.ends.get(&self.fd) {
+            Some(end) if !end.refused => Ok(()),
+            _ => Err(io::ErrorKind::ConnectionRefused.into()),
+        }
+    }
+
+    fn raw(&self) -> RawFd {
+        self.fd
+    }
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.cable.lock().ends.get(&self.fd).map(|end| end.local).ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+    fn peer_addr(&self) -> io::Result<SocketAddr> {
+        self.cable.lock().ends.get(&self.fd).map(|end| end.remote).ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.cable.lock().close(self.fd, false, false);
+    }
+}

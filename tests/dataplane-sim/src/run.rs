@@ -1,0 +1,327 @@
+//! One run: a volume of three replicas, hosts, and faults drawn by the seed.
+//!
+//! *Machines.* 0 is the arbiter's, 1 to 3 have a replica each and may serve the volume, 4 and 5 are the hosts'.
+//!
+//! *What is checked.* What hosts read has one order with what they wrote, whatever failed. When nothing fails any more, all
+//! replicas are in sync again within [`HEAL_NS`], the volume closes in order, and all disks hold the same, byte by byte. No
+//! replica is reported as rolled back, and hosts are refused only when every in-sync replica has lost power.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use addax_engine::reactor::Core;
+use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
+use mirror_sim::Rng;
+use mirror_core::{Config, ConfigNumber, EngineInstance, Epoch, Lineage, ReplicaId};
+
+use crate::arbiter::{ARBITER, Arbiter};
+use crate::disk::BLOCK_BYTES;
+use crate::host::Hosts;
+use crate::replica::{Replica, name};
+use crate::site::{Fleet, Order, Site};
+use crate::volume::{HEAL_NS, Serving, Volume};
+
+const REPLICAS: std::ops::RangeInclusive<usize> = 1..=3;
+const HOSTS: [usize; 2] = [4, 5];
+const MACHINES: usize = 6;
+const CLIENTS: u64 = 6;
+const MIB: u64 = 8;
+/// How long things fail.
+const FAULTS_NS: Nanos = 10 * NANOS_PER_S;
+
+/// What a run did.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Outcome {
+    pub commands: u64,
+    pub errors: u64,
+    pub openings: u64,
+    pub faults: u64,
+    /// Simulated time.
+    pub took_ns: Nanos,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    /// An engine is killed and started again.
+    Kill(usize),
+    /// A machine has no power for a while.
+    Darken(usize),
+    /// Two machines do not hear each other.
+    Cut(usize, usize),
+    /// All connections of two machines are reset.
+    Reset(usize, usize),
+    /// A disk does not answer.
+    Hang(usize),
+    /// The volume is opened elsewhere, whether its engine lives or not.
+    Move(usize),
+}
+
+fn draw(rng: &mut Rng) -> Fault {
+    let (one, other) = (1 + rng.index(3), rng.index(5));
+    match rng.range(0, 100) {
+        0..20 => Fault::Kill(one),
+        20..35 => Fault::Darken(one),
+        35..55 => Fault::Cut(one, other),
+        55..75 => Fault::Reset(one, other),
+        75..85 => Fault::Hang(one),
+        _ => Fault::Move(one),
+    }
+}
+
+struct Run {
+    core: Core,
+    site: Rc<Site>,
+    volume: Rc<Volume>,
+    hosts: Rc<Hosts>,
+    serving: RefCell<Option<Serving>>,
+    /// Where the volume is to be served now.
+    wanted: Cell<usize>,
+    moves: Cell<bool>,
+    faults_over: Cell<bool>,
+    /// Machines that have lost power.
+    darkened: RefCell<BTreeSet<usize>>,
+    outcome: Cell<Outcome>,
+    end: RefCell<Option<Result<(), String>>>,
+}
+
+fn record(trouble: impl Fn(mirror_core::ConfigError) -> String) -> Result<Config, String> {
+    let in_sync = REPLICAS.map(|machine| ReplicaId::new(&name(machine))).collect::<Result<_, _>>();
+    Ok(Config {
+        lineage: Lineage::new("l").map_err(&trouble)?,
+        epoch: Epoch(0),
+        engine_instance: EngineInstance::new("none").map_err(&trouble)?,
+        config_number: ConfigNumber(1),
+        in_sync: in_sync.map_err(&trouble)?,
+        rebuilding: Default::default(),
+        min_in_sync: 1,
+        size_blocks: (MIB << 20) / BLOCK_BYTES as u64,
+        clean: true,
+        tree: Default::default(),
+        checkpoints: Default::default(),
+    })
+}
+
+/// A promise that the surroundings break on purpose, to show that runs find it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Broken {
+    /// Disks say that they have flushed, and have not.
+    Flush,
+    /// Replicas do not say that their machine lost power (rule 1).
+    Power,
+}
+
+/// Runs a seed.
+///
+/// # Errors
+/// What went wrong.
+pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, String> {
+    let mut fleet = Fleet::new(MACHINES, seed, trace);
+    let (core, site) = (fleet.agents().clone(), Rc::clone(fleet.site()));
+    let replica = |machine| (machine, Replica::new(machine, MIB, broken != Some(Broken::Power)));
+    let replicas: BTreeMap<usize, Replica> = REPLICAS.map(replica).collect();
+    if broken == Some(Broken::Flush) {
+        REPLICAS.for_each(|machine| site.platter(machine).lie());
+    }
+    let arbiter = Arbiter::new(record(|error| error.to_string())?, seed);
+    let run = Rc::new(Run {
+        core: core.clone(),
+        site: Rc::clone(&site),
+        volume: Rc::new(Volume::new(core.clone(), Rc::clone(&site), arbiter, replicas)),
+        hosts: Rc::new(Hosts::new(HOSTS, (MIB << 20) / BLOCK_BYTES as u64)),
+        serving: RefCell::default(),
+        wanted: Cell::new(1),
+        moves: Cell::new(false),
+        faults_over: Cell::new(false),
+        darkened: RefCell::default(),
+        outcome: Cell::default(),
+        end: RefCell::default(),
+    });
+    for machine in 1..MACHINES {
+        site.order(machine, Order::Start);
+    }
+    for machine in REPLICAS {
+        let volume = Rc::clone(&run.volume);
+        core.spawn(async move { volume.replicas[&machine].tend(&volume.core, &volume.site).await });
+    }
+    core.spawn(Rc::clone(&run).manage());
+    core.spawn(Rc::clone(&run).play(seed));
+    let ended = Rc::clone(&run);
+    fleet.run(FAULTS_NS + 2 * HEAL_NS, move || ended.end.borrow().is_some())?;
+    let end = run.end.borrow_mut().take().unwrap_or(Ok(()));
+    let took_ns = site.cable.now();
+    for machine in 1..MACHINES {
+        site.order(machine, Order::Kill);
+    }
+    fleet.close();
+    end.map(|()| Outcome {
+        took_ns,
+        commands: run.hosts.commands.get(),
+        errors: run.hosts.errors.get(),
+        ..run.outcome.get()
+    })
+}
+
+impl Run {
+    fn count(&self, what: impl FnOnce(&mut Outcome)) {
+        let mut outcome = self.outcome.get();
+        what(&mut outcome);
+        self.outcome.set(outcome);
+    }
+
+    /// Sees to it that somebody serves the volume.
+    async fn manage(self: Rc<Self>) {
+        while !self.volume.replicas.values().all(Replica::is_formatted) {
+            self.core.sleep(10 * NANOS_PER_MS).await;
+        }
+        loop {
+            let serving = self.serving.borrow().clone();
+            let well = match &serving {
+                Some(serving) if !self.moves.get() || self.faults_over.get() => {
+                    self.volume.state(serving).await.is_some()
+                }
+                _ => false,
+            };
+            if !well {
+                self.moves.set(false);
+                self.serving.borrow_mut().take();
+                let serving = self.volume.open(self.wanted.get()).await;
+                match serving {
+                    Ok(serving) => self.serve(serving).await,
+                    Err(error) => {
+                        self.site.tell(|| format!("not opened: {error}"));
+                        self.wanted.set(self.wanted.get() % 3 + 1);
+                    }
+                }
+            }
+            self.core.sleep(100 * NANOS_PER_MS).await;
+        }
+    }
+
+    async fn serve(self: &Rc<Self>, serving: Serving) {
+        self.count(|outcome| outcome.openings += 1);
+        let spared = serving.members.iter().find(|machine| !self.darkened.borrow().contains(machine));
+        if let Some(machine) = spared.filter(|_| serving.hosts_must_detach) {
+            self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} never lost power")));
+        }
+        let (swaps, mends) = (Rc::clone(&self.volume), Rc::clone(&self.volume));
+        let (for_swaps, for_mends) = (serving.clone(), serving.clone());
+        self.core.spawn(async move { swaps.serve_swaps(for_swaps).await });
+        self.core.spawn(async move { mends.mend(for_mends).await });
+        match self.hosts.attach(&self.core, &self.site, &serving).await {
+            Ok(()) => *self.serving.borrow_mut() = Some(serving),
+            Err(error) => self.site.tell(|| format!("hosts cannot attach {}: {error:?}", serving.instance)),
+        }
+    }
+
+    async fn play(self: Rc<Self>, seed: u64) {
+        let end = self.story(seed).await;
+        let alarm = self.volume.false_alarm.borrow_mut().take();
+        self.end.borrow_mut().get_or_insert(end.and(alarm.map_or(Ok(()), Err)));
+    }
+
+    async fn story(self: &Rc<Self>, seed: u64) -> Result<(), String> {
+        let mut rng = Rng::new(seed);
+        while self.serving.borrow().is_none() {
+            self.core.sleep(10 * NANOS_PER_MS).await;
+        }
+        for machine in HOSTS {
+            let there = self.site.process(machine).ok_or("a host's engine does not run")?.app.core().clone();
+            for client in 0..CLIENTS {
+                let rng = Rng::new(seed.rotate_left(17) ^ client ^ ((machine as u64) << 8));
+                there.spawn(Rc::clone(&self.hosts).client(machine, there.clone(), rng));
+            }
+        }
+        let until = self.core.now() + FAULTS_NS;
+        while self.core.now() < until {
+            self.core.sleep(rng.range(50 * NANOS_PER_MS, 2 * NANOS_PER_S)).await;
+            // Half of what fails is over before anybody gives up waiting.
+            let most = if rng.permille(500) { 3 * NANOS_PER_S } else { NANOS_PER_S / 2 };
+            let (fault, lasts) = (draw(&mut rng), rng.range(10 * NANOS_PER_MS, most));
+            self.core.spawn(Rc::clone(self).strike(fault, lasts));
+        }
+        self.core.sleep(4 * NANOS_PER_S).await;
+        self.faults_over.set(true);
+        self.healed().await?;
+        self.hosts.stop();
+        while !self.hosts.are_done() {
+            self.core.sleep(NANOS_PER_MS).await;
+        }
+        self.judged().await?;
+        self.equal().await
+    }
+
+    async fn strike(self: Rc<Self>, fault: Fault, lasts: Nanos) {
+        self.count(|outcome| outcome.faults += 1);
+        self.site.tell(|| format!("fault {fault:?} for {} ms", lasts / NANOS_PER_MS));
+        match fault {
+            Fault::Kill(machine) | Fault::Darken(machine) => {
+                let order = if matches!(fault, Fault::Kill(_)) { Order::Kill } else { Order::Darken };
+                self.darkened.borrow_mut().extend(matches!(fault, Fault::Darken(_)).then_some(machine));
+                self.site.order(machine, order);
+                self.core.sleep(lasts).await;
+                self.site.order(machine, Order::Start);
+            }
+            // The hosts' own way to the arbiter is nothing; a machine hears itself.
+            Fault::Cut(one, other) if one != other => {
+                self.site.cable.cut(one, other, true);
+                self.core.sleep(lasts).await;
+                self.site.cable.cut(one, other, false);
+            }
+            Fault::Reset(one, other) if other != ARBITER => self.site.cable.reset(one, other),
+            Fault::Hang(machine) => self.site.platter(machine).hang_until(self.core.now() + lasts),
+            Fault::Move(machine) => {
+                self.wanted.set(machine);
+                self.moves.set(true);
+            }
+            Fault::Cut(..) | Fault::Reset(..) => {}
+        }
+    }
+
+    /// Waits until all replicas are in sync.
+    async fn healed(&self) -> Result<(), String> {
+        let limit = self.core.now() + HEAL_NS;
+        loop {
+            let record = self.volume.arbiter.record();
+            let serving = self.serving.borrow().clone();
+            let mirror = match &serving {
+                Some(serving) => self.volume.state(serving).await,
+                None => None,
+            };
+            let equal = mirror.as_ref().is_some_and(|mirror| mirror["inherited_regions"] == 0);
+            if equal && record.in_sync.len() == 3 && record.rebuilding.is_empty() {
+                return Ok(());
+            }
+            if self.core.now() > limit {
+                return Err(format!("not healed: {record:?}, {}", mirror.unwrap_or_default()));
+            }
+            self.core.sleep(100 * NANOS_PER_MS).await;
+        }
+    }
+
+    async fn judged(&self) -> Result<(), String> {
+        let process = self.site.process(self.hosts.machine_in_use()).ok_or("a host's engine does not run")?;
+        let there = process.app.core();
+        let (answer, answered) = futures::channel::oneshot::channel();
+        let (hosts, on) = (Rc::clone(&self.hosts), there.clone());
+        there.spawn(async move {
+            let _ = answer.send(hosts.judge(&on).await);
+        });
+        answered.await.map_err(|_| "the hosts' engine has ended")?
+    }
+
+    /// Closes the volume and compares the disks.
+    async fn equal(&self) -> Result<(), String> {
+        let serving = self.serving.borrow().clone().ok_or("nobody serves the volume")?;
+        self.volume.close(&serving).await.map_err(|error| format!("not closed: {error:?}"))?;
+        let mut first: Option<Vec<u8>> = None;
+        for (machine, replica) in &self.volume.replicas {
+            let bytes = replica.contents(&self.core, &self.site).await.map_err(|error| format!("{error:?}"))?;
+            let first = first.get_or_insert_with(|| bytes.clone());
+            if let Some(at) = first.iter().zip(&bytes).position(|(a, b)| a != b) {
+                return Err(format!("r{machine} differs from r1 in block {}", at / BLOCK_BYTES));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,49 @@
+//! Simulated runs pass, and they detect faults that are injected into the engines' environment.
+//!
+//! The tests run the release build of the simulator, because an unoptimized engine is too slow.
+#![allow(clippy::unwrap_used)]
+
+use std::path::Path;
+use std::process::Command;
+
+/// Number of seeds within which an injected fault has to be detected.
+const FOUND_WITHIN: u64 = 20;
+
+/// Runs one seed, and returns whether it passed and what it printed.
+fn run(seed: u64, arguments: &[&str]) -> (bool, String) {
+    let simulator = Path::new(env!("CARGO_BIN_EXE_dataplane-sim")).with_file_name("../release/dataplane-sim");
+    assert!(simulator.exists(), "{} is not built; run `make test TIER=simulation`", simulator.display());
+    let output = Command::new(simulator).args(["--seeds", &seed.to_string()]).args(arguments).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success() || text.contains("FAILED"), "seed {seed} crashed: {text}");
+    (output.status.success(), text)
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn whole_engines_survive_what_fails_around_them() {
+    for seed in 0..3 {
+        let (passed, text) = run(seed, &[]);
+        assert!(passed, "{text}");
+        let count = |unit| text.split_once(unit).unwrap().0.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+        assert!(count(" commands") > 1000 && count(" faults") > 0 && count(" openings") > 0, "{text}");
+    }
+}
+
+fn is_found(broken: &str) {
+    let found = (0..FOUND_WITHIN).map(|seed| run(seed, &["--broken", broken])).find(|(passed, _)| !passed);
+    let (_, text) = found.unwrap_or_else(|| panic!("{broken} is not found by any seed below {FOUND_WITHIN}"));
+    println!("{broken}: {text}");
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn disks_that_lie_about_flushes_are_found() {
+    is_found("flush");
+}
+
+#[test]
+#[ignore = "needs a release build"]
+fn replicas_that_do_not_tell_of_lost_power_are_found() {
+    is_found("power");
+}

@@ -1,0 +1,30 @@
+//! End-to-end tests: what they share.
+//!
+//! The tests themselves are under `tests/`. `../setup.sh` installs the programs they
+//! need.
+
+pub mod attacks;
+pub mod chaos;
+pub mod cluster;
+pub mod disk_image;
+pub mod disks;
+pub mod door;
+pub mod engine;
+pub mod flood;
+pub mod guest;
+pub mod helm;
+pub mod kube;
+pub mod kubectl;
+pub mod load;
+pub mod lvol_plane;
+pub mod netns;
+pub mod node_loss;
+pub mod nvme_tcp;
+pub mod objects;
+pub mod pauses;
+pub mod programs;
+pub mod python;
+pub mod rebuilds;
+pub mod spdk;
+pub mod steps;
+pub mod verify;

@@ -1,0 +1,77 @@
+//! The controller suite: every scenario runs on the embedded API server and on a real kube-apiserver with its controller manager,
+//! with real managers and modelled agents (`tests/control-sim`).
+//!
+//! A server takes long to start, so scenarios of each take turns on one cluster, which is [tidied](Cluster::tidy) after each and
+//! recreated after a failure. The scenarios on the real server need Go, so they are
+//! ignored by default and belong to the `kubernetes` tier. `RUST_LOG=addax_manager=debug` shows what managers do.
+#![allow(clippy::unwrap_used)]
+
+/// Lists the scenarios of a module; one that is not listed is dead code.
+macro_rules! scenarios {
+    ($($name:ident,)*) => {
+        pub const ALL: &[(&str, fn(&mut Cluster))] = &[$((concat!(module_path!(), "::", stringify!($name)), $name),)*];
+    };
+}
+
+mod cluster;
+mod health;
+mod kubernetes;
+mod losses;
+mod managers;
+mod placement;
+mod snapshots;
+mod upkeep;
+mod volumes;
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::process::ExitCode;
+use std::sync::{Mutex, PoisonError};
+
+use cluster::Cluster;
+use libtest_mimic::{Arguments, Trial};
+
+static CLUSTERS: [Mutex<Option<Cluster>>; 2] = [Mutex::new(None), Mutex::new(None)];
+
+fn run(is_real: bool, scenario: fn(&mut Cluster)) {
+    let mut place = CLUSTERS[usize::from(is_real)].lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = place.take().unwrap_or_else(|| Cluster::start(is_real));
+    if let Err(failure) = catch_unwind(AssertUnwindSafe(|| scenario(&mut cluster))) {
+        // A scenario that fails once in many runs has to be understood from this.
+        for kind in ["volumes", "engines", "replicas", "nodes"] {
+            cluster.list(kind, &serde_json::json!({})).iter().for_each(|object| {
+                eprintln!("{kind}/{}: {} {}", cluster::name(object), object["spec"], object["status"]);
+            });
+        }
+        resume_unwind(failure);
+    }
+    cluster.tidy();
+    *place = Some(cluster);
+}
+
+fn main() -> ExitCode {
+    tracing_subscriber::fmt().with_env_filter(std::env::var("RUST_LOG").unwrap_or_else(|_| "off".to_owned())).init();
+    let mut trials = Vec::new();
+    for (name, scenario) in [
+        volumes::ALL,
+        placement::ALL,
+        losses::ALL,
+        health::ALL,
+        snapshots::ALL,
+        managers::ALL,
+        upkeep::ALL,
+        kubernetes::ALL,
+    ]
+    .concat()
+    {
+        for (server, is_real) in [("embedded", false), ("real", true)] {
+            let test = move || {
+                run(is_real, scenario);
+                Ok(())
+            };
+            trials.push(Trial::test(name.replacen("controllers", server, 1), test).with_ignored_flag(is_real));
+        }
+    }
+    let conclusion = libtest_mimic::run(&Arguments { test_threads: Some(4), ..Arguments::from_args() }, trials);
+    CLUSTERS.iter().for_each(|place| drop(place.lock().unwrap_or_else(PoisonError::into_inner).take()));
+    conclusion.exit_code()
+}

@@ -1,0 +1,60 @@
+//! `csi-sanity` as it is published, built from its Go module (`sanity/` beside this crate's sources) on first use.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Context;
+use e2e::guest::image::cached;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+/// The volumes that a node of these runs takes, so that the test of that limit is not skipped.
+pub const MAX_VOLUMES: u32 = 2;
+
+pub fn program() -> PathBuf {
+    let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sanity");
+    let digest = Sha256::digest(["go.mod", "go.sum"].map(|file| std::fs::read(module.join(file)).unwrap()).concat());
+    let key: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    let build = |file: &Path| {
+        let mut go = Command::new("go");
+        go.args(["build", "-mod=readonly", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o"])
+            .arg(file)
+            .arg("tool");
+        let output = go
+            .current_dir(&module)
+            .env("CGO_ENABLED", "0")
+            .env_remove("GOFLAGS")
+            .output()
+            .context("cannot run go, which builds csi-sanity; install Go 1.26 or newer")?;
+        anyhow::ensure!(output.status.success(), "go build failed:\n{}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    };
+    cached(&format!("csi-sanity-{key}"), build).unwrap()
+}
+
+/// A script that runs it on the sockets `node` and `controller` of a folder, and prints its report. What it says goes to stderr.
+pub fn script(program: &Path, folder: &Path, access: &str, encrypted: bool) -> String {
+    let (program, folder) = (program.display(), folder.display());
+    format!(
+        "cd {folder}
+        echo '{{encrypted: \"{encrypted}\"}}' >class; echo '{{iops: \"5000\"}}' >attributes
+        echo '{{NodeStageVolumeSecret: {{passphrase: sanity}}}}' >secrets
+        {program} --csi.endpoint unix://$PWD/node --csi.controllerendpoint unix://$PWD/controller \
+            --csi.mountdir $PWD/targets --csi.stagingdir $PWD/staging --csi.testvolumeaccesstype {access} \
+            --csi.testvolumesize 33554432 --csi.testvolumeexpandsize 67108864 --csi.testnodevolumeattachlimit \
+            --csi.testvolumeparameters class --csi.testvolumemutableparameters attributes --csi.secrets secrets \
+            --ginkgo.no-color --ginkgo.json-report report >&2 && cat report"
+    )
+}
+
+/// Nothing has failed, and nothing was skipped but the one thing that the driver does not claim.
+pub fn judge(report: &str) {
+    let report: Value = serde_json::from_str(report).unwrap();
+    let specs = report[0]["SpecReports"].as_array().unwrap().iter().filter(|spec| spec["LeafNodeType"] == "It");
+    let (passed, others): (Vec<_>, Vec<_>) = specs.partition(|spec| spec["State"] == "passed");
+    // What is pending its authors have turned off.
+    let others = others.iter().filter(|spec| spec["State"] != "pending");
+    let why: Vec<_> = others.map(|spec| spec["Failure"]["Message"].as_str().unwrap()).collect();
+    println!("csi-sanity: {} passed; skipped: {why:?}", passed.len());
+    assert_eq!(why, ["SNAPSHOT_ACCESSIBILITY_CONSTRAINTS not supported"]);
+}

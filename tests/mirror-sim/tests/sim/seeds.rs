@@ -1,0 +1,116 @@
+//! The simulator over a modest range of seeds; `make sim SEEDS=…` runs more.
+
+use mirror_sim::{Fault, FaultKind, Scenario, run};
+
+#[test]
+fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
+    let (mut opens, mut joins, mut unknown, mut acked, mut hashed, mut copied) = (0, 0, 0, 0, 0, 0);
+    let (mut restores, mut reported, mut escapes) = (0, 0, 0);
+    for seed in 0..150 {
+        let outcome = run(&Scenario::new(seed));
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        opens += outcome.opens;
+        joins += outcome.joins;
+        unknown += outcome.unknown_swaps;
+        acked += outcome.acked;
+        hashed += outcome.hashed;
+        copied += outcome.copied;
+        restores += outcome.restores;
+        reported += outcome.rollbacks_reported;
+        escapes += outcome.escapes;
+    }
+    println!("{hashed} blocks hashed, {copied} copied");
+    assert!(hashed > 1000, "only {hashed} blocks hashed");
+    assert!(reported > 10 && escapes > 0, "{restores} images restored: {reported} reported, {escapes} escaped");
+    assert!(opens > 300, "only {opens} opens: the runs do not fail over");
+    assert!(joins > 150, "only {joins} joins: the runs do not rebuild");
+    assert!(unknown > 10, "only {unknown} swaps of unknown outcome");
+    assert!(acked > 50_000, "only {acked} commands acknowledged");
+}
+
+/// Found among a million seeds: hosts read a write that was never acknowledged from the last member, before that one's superblock
+/// said that it is the last (rule 6); engine, member and record were lost then, and a copy without the write was taken for good.
+#[test]
+fn rule_06_what_the_last_member_showed_is_not_undone_by_its_superblock() {
+    for seed in [886_210, 923_967, 925_159, 959_623] {
+        assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
+    }
+}
+
+/// Found among a million seeds: regions were made equal after the members' last flush, and the record called it a clean close, or
+/// one that was rebuilt from superblocks did.
+#[test]
+fn rule_18_a_clean_record_means_that_everything_was_flushed() {
+    for seed in [572_940, 953_513] {
+        assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
+    }
+}
+
+/// Found among a million seeds: a page of checksums was on its way when its region was written again; then the whole region became
+/// unknown, which was thought not worth a page. The old one counted, and good data was refused.
+#[test]
+fn a_page_of_checksums_that_was_given_up_is_replaced() {
+    assert_eq!(run(&Scenario::new(38_514)).violation, None);
+}
+
+/// Rule 18: an engine that dies with writes in flight leaves members unequal. The next one makes just those regions
+/// equal whose bit is set (each run checks that), and copies nobody in full.
+#[test]
+fn rule_18_after_a_crash_only_regions_with_bits_are_made_equal() {
+    let crash = Fault { at: 700_000_000, for_ns: 0, kind: FaultKind::EngineCrash };
+    let (mut inherited, mut regions, mut cleared, mut without_copies) = (0, 0, 0, 0);
+    for seed in 0..40 {
+        let outcome = run(&Scenario { faults: Some(vec![crash]), ..Scenario::new(seed) });
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        inherited += outcome.inherited;
+        regions += outcome.inherited_of;
+        cleared += outcome.cleared;
+        without_copies += u32::from(outcome.joins == 0 && outcome.opens >= 3);
+    }
+    assert!(inherited > 40 && inherited * 2 < regions, "{inherited} of {regions} regions inherited");
+    assert!(cleared > 1000, "only {cleared} bits cleared");
+    assert!(without_copies >= 28, "only {without_copies} of 40 went on without a full copy");
+}
+
+/// Without other faults, the simulator accepts no resync as a reason to eject a full replica, also after a crash of the engine.
+#[test]
+fn rule_27_full_replicas_leave_or_writes_fail() {
+    const MS: u64 = 1_000_000;
+    let (mut left, mut failed) = (0, 0);
+    for seed in 0..112 {
+        let kind = FaultKind::OutOfSpace { replicas: 1 + seed as usize % 7, copy_on_write: false };
+        let crash = Fault { at: 700 * MS, for_ns: 0, kind: FaultKind::EngineCrash };
+        let faults = vec![Fault { at: 400 * MS, for_ns: 1000 * MS, kind }, crash];
+        let outcome = run(&Scenario { faults: Some(faults), ..Scenario::new(seed) });
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        left += outcome.left_for_space;
+        failed += outcome.capacity_exceeded;
+    }
+    assert!(left > 20 && failed > 200, "{left} replicas left, {failed} changes failed");
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    let (a, b) = (run(&Scenario::new(77)), run(&Scenario::new(77)));
+    assert_eq!((a.events, a.acked, a.opens, a.joins), (b.events, b.acked, b.opens, b.joins));
+}
+
+#[test]
+fn faults_given_by_hand_replace_those_of_the_seed() {
+    let drawn = run(&Scenario::new(31));
+    let given = run(&Scenario { faults: Some(drawn.faults.clone()), ..Scenario::new(31) });
+    assert_eq!((drawn.events, drawn.acked), (given.events, given.acked));
+    let undisturbed = |seed: u64| run(&Scenario { faults: Some(Vec::new()), ..Scenario::new(seed) });
+    let none = (31..).map(undisturbed).find(|outcome| outcome.reverts == 0).unwrap();
+    // Open, close in order, open again.
+    assert_eq!((none.violation, none.opens), (None, 2));
+}
+
+/// In these seeds a replica was restored between preparing a snapshot or a revert and its membership update, or a flush was
+/// acknowledged while a strict-mode replica still lacked earlier writes.
+#[test]
+fn rule_24_a_restore_does_not_undo_a_flush_a_snapshot_or_a_revert() {
+    for seed in [16_509, 19_612, 23_446] {
+        assert_eq!(run(&Scenario::new(seed)).violation, None, "seed {seed}");
+    }
+}

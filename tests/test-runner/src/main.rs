@@ -1,0 +1,221 @@
+//! Runs tiers of tests from binaries that are already built. `make test` builds them and starts this runner.
+//!
+//! The selected tests are grouped into jobs: one for each module of an end-to-end binary, and one for each other binary.
+//! Jobs run in parallel, each in its own network namespace (`tests/apart.sh`), and write to `target/test-logs/`.
+//!
+//! The runner fails if a job fails, if a job runs fewer tests than were selected, if nothing was selected, or if any test of
+//! the workspace belongs to no tier (see [`tiers`]).
+
+mod discover;
+mod tiers;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::{self, File};
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::{Mutex, PoisonError, mpsc};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Parser, ValueEnum};
+
+use discover::Binary;
+use tiers::{LONGEST, Tier, classify};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
+/// After this long without a finished job, the runner prints which jobs are running.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(120);
+
+/// Run tiers of tests
+#[derive(Parser)]
+#[command(after_help = "Example: make test TIER='cluster faults' FILTER=snapshot")]
+struct Args {
+    /// Output of `cargo build --bins --tests --message-format json`, stored in the target directory.
+    messages: PathBuf,
+    /// Tiers to run.
+    #[arg(required_unless_present = "all")]
+    tiers: Vec<Tier>,
+    /// Run every tier except `manual`.
+    #[arg(long)]
+    all: bool,
+    /// Run only tests whose path (BINARY::MODULE::NAME) contains one of these strings.
+    #[arg(long)]
+    filter: Vec<String>,
+    /// Exclude tests whose path contains one of these strings.
+    #[arg(long)]
+    skip: Vec<String>,
+    /// Number of jobs that run concurrently, in addition to one simulation.
+    #[arg(long, default_value = "3")]
+    jobs: NonZeroUsize,
+}
+
+impl Args {
+    fn matches(&self, path: &str) -> bool {
+        let contains_any = |parts: &[String]| parts.iter().any(|part| path.contains(part));
+        (self.filter.is_empty() || contains_any(&self.filter)) && !contains_any(&self.skip)
+    }
+}
+
+/// One process that runs tests.
+struct Job {
+    name: String,
+    tier: Tier,
+    command: Command,
+    /// Number of tests that must pass, if it is known.
+    tests: Option<usize>,
+}
+
+impl Job {
+    fn new(name: &str, tier: Tier, program: &Path, target: &Path) -> Self {
+        let mut command = Command::new(Path::new(ROOT).join("tests/apart.sh"));
+        if tier.is_background() {
+            command.args(["nice", "-n", "19"]);
+        }
+        command.arg(program).current_dir(ROOT).stdin(Stdio::null());
+        if std::env::var_os("ADDAX_BIN_DIR").is_none() {
+            command.env("ADDAX_BIN_DIR", target.join(if tier.uses_release_binaries() { "release" } else { "debug" }));
+        }
+        if tier == Tier::GuestLatest {
+            command.env("ADDAX_LATEST_KERNEL", "1");
+        }
+        Self { name: name.to_owned(), tier, command, tests: None }
+    }
+
+    /// Runs the job and returns its summary. The error contains the job's output.
+    fn run(&mut self, logs: &Path) -> Result<String> {
+        let log = logs.join(format!("{}.{}.log", self.tier, self.name.replace("::", ".")));
+        // A file rather than a pipe, which a process that outlives a failed test would keep open.
+        let file = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
+        let status = self.command.stdout(file.try_clone()?).stderr(file).status()?;
+        let output = String::from_utf8_lossy(&fs::read(&log)?).into_owned();
+        let results = output.lines().filter(|line| line.starts_with("test result:"));
+        // Child processes and documentation tests print such lines too. The last one that counts a test is the job's own.
+        let summary = results
+            .rev()
+            .find(|line| !line.contains("ok. 0 passed"))
+            .or(output.lines().rfind(|line| !line.is_empty()))
+            .unwrap_or("");
+        let ran_all = self.tests.is_none_or(|count| summary.contains(&format!("ok. {count} passed")));
+        let shown: Vec<_> = output.lines().filter(|line| !line.ends_with(" ... ok")).collect();
+        ensure!(status.success() && ran_all, "{status}; full output in {}\n{}", log.display(), shown.join("\n"));
+        Ok(summary.to_owned())
+    }
+}
+
+/// The jobs of all tiers that match the filters, in the order in which they should start.
+fn plan(args: &Args, binaries: &[Binary], target: &Path) -> Result<Vec<Job>> {
+    let mut jobs = Vec::new();
+    for binary in binaries {
+        let mut groups: BTreeMap<(Tier, String), BTreeSet<&str>> = BTreeMap::new();
+        for (test, ignored) in &binary.tests {
+            let path = format!("{}::{test}", binary.name);
+            let tier = classify(&path, ignored.as_deref(), binary.is_end_to_end)?;
+            let Some(tier) = tier.filter(|_| args.matches(&path)) else { continue };
+            // The embedded API server starts quickly, so each module of the controller suite can have its own.
+            let depth =
+                if path.starts_with("controllers::embedded::") { 3 } else { 1 + usize::from(binary.is_end_to_end) };
+            let name: Vec<_> = path.split("::").take(depth).collect();
+            groups.entry((tier, name.join("::"))).or_default().insert(test);
+        }
+        for ((tier, name), tests) in groups {
+            let mut job = Job::new(&name, tier, &binary.executable, target);
+            job.command.current_dir(&binary.package).arg("--include-ignored");
+            job.command.args(binary.select(|test| tests.contains(test)));
+            // The clusters of one module would use the same addresses.
+            job.command.args(binary.is_end_to_end.then_some("--test-threads=1"));
+            jobs.push(Job { tests: Some(tests.len()), ..job });
+        }
+    }
+    let cargo = std::env::var_os("CARGO").map_or_else(|| "cargo".into(), PathBuf::from);
+    for (name, tier, program, arguments) in [
+        ("doctests", Tier::Fast, cargo, &["test", "--offline", "--workspace", "--doc"][..]),
+        ("sim::more_seeds", Tier::Simulation, target.join("release/mirror-sim"), &["--seeds", "0..2000"]),
+    ] {
+        let mut job = Job::new(name, tier, &program, target);
+        job.command.args(arguments);
+        jobs.extend(args.matches(name).then_some(job));
+    }
+    let rank = |job: &Job| LONGEST.iter().position(|start| job.name.starts_with(start)).unwrap_or(usize::MAX);
+    jobs.sort_by_key(|job| (rank(job), std::cmp::Reverse(job.tests), job.name.clone()));
+    Ok(jobs)
+}
+
+enum Event {
+    Started(String),
+    Finished(String, Duration, Result<String>),
+}
+
+/// Runs the jobs, prints a line for each, and returns the failures.
+fn run(jobs: Vec<Job>, workers: usize, logs: &Path) -> Vec<(String, anyhow::Error)> {
+    let total = jobs.len();
+    let (background, foreground): (VecDeque<_>, _) = jobs.into_iter().partition(|job| job.tier.is_background());
+    let queues = [Mutex::new(foreground), Mutex::new(background)];
+    let (events, received) = mpsc::channel();
+    std::thread::scope(|scope| {
+        // The extra worker takes only background jobs. The others help it when their own queue is empty.
+        for queues in std::iter::repeat_n(&queues[..], workers).chain([&queues[1..]]) {
+            let events = events.clone();
+            let next =
+                || queues.iter().find_map(|jobs| jobs.lock().unwrap_or_else(PoisonError::into_inner).pop_front());
+            scope.spawn(move || {
+                while let Some(mut job) = next() {
+                    let (name, start) = (format!("{} {}", job.tier, job.name), Instant::now());
+                    // The receiver outlives every sender.
+                    let _ = events.send(Event::Started(name.clone()));
+                    let result = job.run(logs);
+                    let _ = events.send(Event::Finished(name, start.elapsed(), result));
+                }
+            });
+        }
+        drop(events);
+        let (mut running, mut finished, mut failures) = (BTreeSet::new(), 0, Vec::new());
+        loop {
+            match received.recv_timeout(PROGRESS_INTERVAL) {
+                Ok(Event::Started(name)) => drop(running.insert(name)),
+                Ok(Event::Finished(name, took, result)) => {
+                    running.remove(&name);
+                    finished += 1;
+                    let summary = result.as_deref().unwrap_or("FAILED");
+                    println!("[{finished}/{total}] {name}: {} s\n    {summary}", took.as_secs());
+                    failures.extend(result.err().map(|error| (name, error)));
+                }
+                Err(mpsc::RecvTimeoutError::Timeout) => println!("still running: {running:?}"),
+                Err(mpsc::RecvTimeoutError::Disconnected) => return failures,
+            }
+        }
+    })
+}
+
+fn main() -> Result<ExitCode> {
+    let (args, start) = (Args::parse(), Instant::now());
+    let messages =
+        fs::read_to_string(&args.messages).with_context(|| format!("cannot read {}", args.messages.display()))?;
+    let target = std::path::absolute(&args.messages)?.with_file_name("");
+    let mut jobs = plan(&args, &discover::binaries(&messages)?, &target)?;
+    let matching: BTreeSet<_> = jobs.iter().map(|job| job.tier.to_string()).collect();
+
+    let mut skipped: Vec<_> =
+        args.skip.iter().map(|part| format!("tests that match {part}: excluded by SKIP")).collect();
+    for &tier in Tier::value_variants() {
+        let is_requested = args.tiers.contains(&tier) || (args.all && tier != Tier::Manual);
+        let missing = tier.required_variable().filter(|variable| std::env::var_os(variable).is_none());
+        if let Some(variable) = missing.filter(|_| is_requested) {
+            skipped.push(format!("tier {tier}: {variable} is not set"));
+        }
+        jobs.retain(|job| job.tier != tier || (is_requested && missing.is_none()));
+    }
+
+    let (total, logs) = (jobs.len(), target.join("test-logs"));
+    fs::create_dir_all(&logs).with_context(|| format!("cannot create {}", logs.display()))?;
+    let failures = run(jobs, args.jobs.get(), &logs);
+    for (name, error) in &failures {
+        println!("\n==== {name}: {error:#}");
+    }
+    println!("\n{} of {total} jobs passed in {} s", total - failures.len(), start.elapsed().as_secs());
+    skipped.iter().for_each(|reason| println!("SKIPPED {reason}"));
+    failures.iter().for_each(|(name, _)| println!("FAILED {name}"));
+    ensure!(total > 0, "no test was run; the tiers that have matching tests are {matching:?}");
+    Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
