@@ -1,7 +1,7 @@
-# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/INSTALL.md).
+# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/guide/install.md).
 ---
 # Source: addax/templates/network-policies.yaml
-# Agents and node plugins are on the nodes' own network, which policies do not cover: docs/INSTALL.md names their ports.
+# Agents and node plugins are on the nodes' own network, which policies do not cover: docs/guide/install.md names their ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

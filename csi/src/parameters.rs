@@ -1,6 +1,6 @@
 //! The parameters of StorageClasses, VolumeAttributesClasses and VolumeSnapshotClasses: all are checked here, by one table.
 //!
-//! *Invariant.* A parameter that is not in the table is refused, but for those that Kubernetes adds. The table of docs/CSI.md is
+//! *Invariant.* A parameter that is not in the table is refused, but for those that Kubernetes adds. The table of docs/guide/csi.md is
 //! this one.
 
 use addax_api::name::{MAX_LABEL, validate_label};
@@ -289,7 +289,7 @@ mod tests {
             format!("| `{name}` | {values} | {default} | {changes} | {meaning} |\n")
         };
         let table: String = PARAMETERS.iter().map(line).collect();
-        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/CSI.md")).unwrap();
-        assert!(page.contains(&format!("---|\n{table}\n")), "docs/CSI.md should have:\n{table}");
+        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/csi.md")).unwrap();
+        assert!(page.contains(&format!("---|\n{table}\n")), "docs/guide/csi.md should have:\n{table}");
     }
 }

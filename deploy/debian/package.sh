@@ -16,6 +16,9 @@ install -D -m 644 -t root/lib/systemd/system "$here"/../systemd/*.service
 install -D -m 644 "$here/../systemd/addax.default" root/etc/default/addax
 install -D -m 644 "$here/../../LICENSE" root/usr/share/doc/addax/copyright
 install -m 644 "$here"/../../docs/*.md root/usr/share/doc/addax
+for section in guide design reference; do
+	install -D -m 644 -t "root/usr/share/doc/addax/$section" "$here/../../docs/$section"/*.md
+done
 
 echo /etc/default/addax >root/DEBIAN/conffiles
 # Nothing is started, and nothing stopped: when volumes may pause is for the operator to say. Data is never removed.

@@ -1,4 +1,4 @@
-# Classes beside the chart's `addax`. docs/CSI.md has all parameters.
+# Classes beside the chart's `addax`. docs/guide/csi.md has all parameters.
 # For a database that replicates by itself: one copy, where the pod is.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass

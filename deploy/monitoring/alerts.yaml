@@ -1,4 +1,4 @@
-# Alerts for Prometheus on the metrics of docs/METRICS.md. Load it as a rule file.
+# Alerts for Prometheus on the metrics of docs/reference/metrics.md. Load it as a rule file.
 groups:
   - name: addax
     rules:
@@ -8,7 +8,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "No good copy of volume {{ $labels.volume }} can be reached"
-          description: "`addax volume events {{ $labels.volume }}` says what has happened; docs/RECOVERY.md what can be done."
+          description: "`addax volume events {{ $labels.volume }}` says what has happened; docs/guide/recovery.md what can be done."
       - alert: AddaxVolumeHeld
         expr: addax_volume_recovery_hold == 1
         for: 5m

@@ -1,4 +1,4 @@
-{{- /* These policies narrow the permissions that RBAC can only grant for a whole kind. docs/SECURITY_MODEL.md explains them. */ -}}
+{{- /* These policies narrow the permissions that RBAC can only grant for a whole kind. docs/design/threat-model.md explains them. */ -}}
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: { name: addax-node }

@@ -1,6 +1,6 @@
 {{- with .Values.networkPolicy }}
 {{- if .create -}}
-# Agents and node plugins are on the nodes' own network, which policies do not cover: docs/INSTALL.md names their ports.
+# Agents and node plugins are on the nodes' own network, which policies do not cover: docs/guide/install.md names their ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "addax.metadata" "addax" | nindent 2 }}

@@ -55,17 +55,17 @@ all_is_gone() {
 }
 
 guides() {
-	follow docs/FIRST_STEPS.md
+	follow docs/guide/first-steps.md
 	all_is_gone
 }
 
 care() {
 	kubectl apply -f deploy/examples/first.yaml
 	await condition=Ready pod/first
-	(cd "$WORK" && follow docs/TROUBLESHOOTING.md)
-	follow docs/UPGRADE.md 'Another release'
+	(cd "$WORK" && follow docs/guide/troubleshooting.md)
+	follow docs/guide/upgrade.md 'Another release'
 	before=$(authorities)
-	follow docs/INSTALL.md Certificates
+	follow docs/guide/install.md Certificates
 	eventually trusts_none_of "$before"
 	inside first 'echo hello >/data/greeting && sync'
 	kubectl apply -f deploy/examples/clone.yaml
@@ -99,14 +99,14 @@ migration() {
 			spec: {storageClassName: old, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}]}}" | apply
 	kubectl rollout status --timeout=15m statefulset/db
 	before=$(inside db-0 "cd /data; $listing")
-	follow docs/MIGRATING.md 'Files, from any claim'
+	follow docs/guide/migrating.md 'Files, from any claim'
 	inside db-0 'grep "^/dev/nvme.* /data " /proc/mounts'
 	diff <(echo "$before") <(inside db-0 "cd /data; $listing")
 	kubectl delete statefulset/db pvc/data-db-0 pv/data-db-0
 
 	device=$(on_node 'head -c 9999872 /dev/urandom >/old/device && /sbin/losetup -f --show /old/device')
 	foreign raw Block "$device"
-	follow docs/MIGRATING.md 'A block device'
+	follow docs/guide/migrating.md 'A block device'
 	pod moved 'volumeDevices: [{name: data, devicePath: /dev/data}]'
 	await condition=Ready pod/moved
 	[ "$(inside moved 'head -c 9999872 /dev/data | md5sum')" = "$(on_node 'md5sum </old/device')" ]

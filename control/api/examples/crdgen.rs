@@ -12,6 +12,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         std::fs::write(&file, serde_saphyr::to_string(&crd)?)?;
         println!("{}", file.display());
     }
-    std::fs::write(folder.join("../../docs/SETTINGS.md"), addax_api::setting::reference())?;
+    std::fs::write(folder.join("../../docs/reference/settings.md"), addax_api::setting::reference())?;
     Ok(())
 }

@@ -26,7 +26,7 @@ fn the_committed_definitions_are_up_to_date() {
 
 #[test]
 fn the_page_about_settings_is_up_to_date() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/SETTINGS.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/settings.md");
     let committed = std::fs::read_to_string(file).unwrap_or_default();
     assert_eq!(committed, addax_api::setting::reference(), "it is stale: cargo run -p addax-api --example crdgen");
 }

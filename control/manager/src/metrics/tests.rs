@@ -80,7 +80,7 @@ fn every_metric_of_the_table_is_served_and_no_other() {
 
 #[test]
 fn the_page_about_metrics_is_up_to_date() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/METRICS.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/metrics.md");
     if std::env::var_os("ADDAX_RECORD").is_some() {
         std::fs::write(&file, reference()).unwrap();
     }

@@ -6,7 +6,7 @@
 //! it would come after the sleep anyway, and the core looks for [`Policy::spin_min_ns`] only. An idle core costs
 //! nothing; one with a request now and then costs about its requests.
 //!
-//! The figures behind the default are in `docs/performance.md`.
+//! The figures behind the default are in `docs/design/performance.md`.
 
 use super::driver::Nanos;
 

@@ -1,6 +1,6 @@
 //! The crash table, row by row, and what each rule prevents ("else"), on real processes: kill -9, SIGSTOP, networks that
 //! swallow packets, an arbiter whose answers are late, a disk that hangs. Which test shows what, and what processes cannot
-//! show, is the table in `docs/CONSISTENCY.md`.
+//! show, is the table in `docs/design/consistency.md`.
 //!
 //! *How.* All tests share one cluster of three nodes, each in a network namespace. Every test has a volume of its own under
 //! a load that judges what it reads ([`scene`]). A test that fails takes the cluster with it; the next one makes another.
