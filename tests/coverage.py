@@ -31,7 +31,7 @@ with tempfile.TemporaryDirectory() as folder:
 lines = missed = 0
 for path, record in re.findall(r"SF:(.*?)\n(.*?)end_of_record", report, re.S):
     name = str(Path(path).relative_to(CRATE / "src"))
-    if re.search(r"^(world|build)|tests\.rs$", name):
+    if re.search(r"^testing/|tests\.rs$", name):
         continue
     end = Path(path).read_text().split("#[cfg(test)]\nmod tests {")[0].count("\n")
     counts = [(line, count) for line, count in re.findall(r"^DA:(\d+),(\d+)", record, re.M) if int(line) <= end]

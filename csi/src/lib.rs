@@ -21,6 +21,8 @@ mod objects;
 pub mod parameters;
 mod registration;
 mod server;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 pub use registration::Abilities;
 pub use server::parse_endpoint;

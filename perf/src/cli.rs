@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use addax_engine::keyring::HostKeys;
-use addax_engine::nvme::host::ControllerParams;
+use addax_engine::nvme::ControllerParams;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use uuid::Uuid;
 

@@ -8,7 +8,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use addax_engine::keyring::{HostKeys, KeyNames};
-use addax_engine::nvme::host::HostError;
+use addax_engine::nvme::HostError;
 use clap::Args;
 use nvme_auth::psk::Psk;
 use nvme_auth::{Algorithms, Concatenation, Secret, Terms};

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use addax_engine::app::{App, Options};
 use addax_engine::keyring::HostKeys;
-use addax_engine::nvme::host::NamespaceInfo;
+use addax_engine::nvme::NamespaceInfo;
 use addax_engine::reactor::CoreId;
 use addax_engine::reactor::net::KernelNet;
 use addax_engine::start::{self, StartConfig};

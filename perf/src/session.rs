@@ -17,8 +17,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use addax_engine::nvme::host::controller::connect_socket;
-use addax_engine::nvme::host::{
+use addax_engine::nvme::controller::connect_socket;
+use addax_engine::nvme::{
     Command, Conn, Controller, ControllerEvents, ControllerParams, Data, HostError, Loss, NamespaceInfo, Owner,
     open_queue,
 };

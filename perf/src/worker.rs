@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use addax_engine::nvme::host::HostError;
+use addax_engine::nvme::HostError;
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 use addax_engine::reactor::net::KernelNet;

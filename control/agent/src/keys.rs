@@ -273,9 +273,9 @@ impl Plane {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake_plane::{Fabric, FakePlane};
     use crate::rpc::NewSubsystem;
     use crate::supervise::tests::greet;
+    use crate::testing::data_plane::{Fabric, FakePlane};
 
     #[test]
     fn new_keys_are_well_formed_and_nothing_shows_them() {

@@ -46,9 +46,9 @@ pub mod rpc;
 pub mod server;
 pub mod state;
 pub mod supervise;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
-#[cfg(test)]
-pub(crate) mod fake_plane;
 mod run;
 mod steps;
 

@@ -32,10 +32,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::cluster::layout::{Cluster, DataPlaneChoice, Layout};
 use crate::cluster::process::Daemon;
 use crate::cluster::{self, UpOptions};
+use crate::commands::connect::KeyStore;
+use crate::commands::tickets::HostArgs;
+use crate::commands::{api, api_error, volume, wait_until};
 use crate::output::bytes;
-use crate::verbs::connect::KeyStore;
-use crate::verbs::tickets::HostArgs;
-use crate::verbs::{api, api_error, volume, wait_until};
 
 const VOLUME: &str = "demo";
 const HOST: &str = "nqn.2026-11.io.addax:host:demo";

@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod cluster;
+mod commands;
 mod csi;
 mod demo;
 mod doctor;
@@ -11,7 +12,6 @@ mod restart;
 mod serve;
 mod support_bundle;
 mod telemetry;
-mod verbs;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -77,54 +77,54 @@ enum Command {
     /// Volumes.
     Volume {
         #[command(subcommand)]
-        verb: verbs::volume::VolumeVerb,
+        verb: commands::volume::VolumeVerb,
     },
     /// Snapshots of volumes.
     Snapshot {
         #[command(subcommand)]
-        verb: verbs::snapshot::SnapshotVerb,
+        verb: commands::snapshot::SnapshotVerb,
     },
     /// What is done to volumes again and again.
     RecurringJob {
         #[command(subcommand)]
-        verb: verbs::recurring_job::RecurringJobVerb,
+        verb: commands::recurring_job::RecurringJobVerb,
     },
     /// Keys that hosts have to show.
     HostSecret {
         #[command(subcommand)]
-        verb: verbs::host_secret::HostSecretVerb,
+        verb: commands::host_secret::HostSecretVerb,
     },
     /// Values that hold for the whole cluster.
     Setting {
         #[command(subcommand)]
-        verb: verbs::setting::SettingVerb,
+        verb: commands::setting::SettingVerb,
     },
     /// What has happened lately, the latest last.
     #[command(after_help = "Example: addax events --warnings")]
-    Events(verbs::events::EventsArgs),
+    Events(commands::events::EventsArgs),
     /// Disks of nodes.
     Disk {
         #[command(subcommand)]
-        verb: verbs::disk::DiskVerb,
+        verb: commands::disk::DiskVerb,
     },
     /// Nodes.
     Node {
         #[command(subcommand)]
-        verb: verbs::node::NodeVerb,
+        verb: commands::node::NodeVerb,
     },
     /// Versions of the data plane, and upgrades to them under I/O.
     EngineImage {
         #[command(subcommand)]
-        verb: verbs::engine_image::EngineImageVerb,
+        verb: commands::engine_image::EngineImageVerb,
     },
     /// Data on disks that no replica speaks of.
     Orphan {
         #[command(subcommand)]
-        verb: verbs::orphan::OrphanVerb,
+        verb: commands::orphan::OrphanVerb,
     },
     /// Show the I/O of attached volumes as it happens, the busiest first.
     #[command(after_help = "Example: addax top --replicas")]
-    Top(verbs::top::TopArgs),
+    Top(commands::top::TopArgs),
     /// Check whether this release can be installed over the one that runs. Changes nothing.
     #[command(after_help = "Example: addax pre-upgrade\n\nExit code 0: it can. 1: a check has failed.")]
     PreUpgrade,
@@ -137,11 +137,11 @@ enum Command {
     },
     /// Delete all volumes with their data, and everything else that Addax keeps in the API.
     #[command(after_help = "Example: addax uninstall --delete-all-data")]
-    Uninstall(verbs::uninstall::UninstallArgs),
+    Uninstall(commands::uninstall::UninstallArgs),
     /// Hugepages for the data plane: status, reserve, release. Nothing needs them to run.
     Hugepages {
         #[command(subcommand)]
-        verb: verbs::hugepages::HugepagesVerb,
+        verb: commands::hugepages::HugepagesVerb,
     },
     /// Check whether this machine can be a node and attach volumes: kernel, modules, hugepages, multipath, ports, disks.
     #[command(after_help = "Example: addax doctor --disk /dev/disk/by-id/nvme-SSD_S1\n\n\
@@ -275,52 +275,64 @@ async fn run(cli: Cli) -> Result<()> {
             Ok(())
         }
         Command::Volume { verb } => {
-            verbs::volume::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
+            commands::volume::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet)
+                .await
         }
         Command::Snapshot { verb } => {
-            verbs::snapshot::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
+            commands::snapshot::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet)
+                .await
         }
         Command::RecurringJob { verb } => {
             let client = client(&layout?, cli.kubeconfig.as_deref()).await?;
-            verbs::recurring_job::run(&client, verb, cli.output, cli.quiet).await
+            commands::recurring_job::run(&client, verb, cli.output, cli.quiet).await
         }
         Command::HostSecret { verb } => {
-            verbs::host_secret::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
+            commands::host_secret::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
         }
         Command::Setting { verb } => {
-            verbs::setting::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
+            commands::setting::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
         }
         Command::Events(args) => {
-            verbs::events::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, None, &args, cli.output).await
+            commands::events::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, None, &args, cli.output).await
         }
         Command::Disk { verb } => {
-            verbs::disk::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
+            commands::disk::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
         }
         Command::Node { verb } => {
-            verbs::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
+            commands::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
         }
         Command::EngineImage { verb } => {
-            verbs::engine_image::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet)
-                .await
+            commands::engine_image::run(
+                &client(&layout?, cli.kubeconfig.as_deref()).await?,
+                verb,
+                cli.output,
+                cli.quiet,
+            )
+            .await
         }
         Command::Orphan { verb } => {
-            verbs::orphan::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
+            commands::orphan::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
         }
         Command::Top(args) => {
-            verbs::top::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output).await
+            commands::top::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output).await
         }
         Command::PreUpgrade => {
-            verbs::upgrade::before(&client(&layout?, cli.kubeconfig.as_deref()).await?, cli.output).await
+            commands::upgrade::before(&client(&layout?, cli.kubeconfig.as_deref()).await?, cli.output).await
         }
         Command::PostUpgrade { timeout } => {
-            verbs::upgrade::after(&client(&layout?, cli.kubeconfig.as_deref()).await?, timeout, cli.output, cli.quiet)
-                .await
+            commands::upgrade::after(
+                &client(&layout?, cli.kubeconfig.as_deref()).await?,
+                timeout,
+                cli.output,
+                cli.quiet,
+            )
+            .await
         }
         Command::Uninstall(args) => {
-            verbs::uninstall::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output, cli.quiet)
+            commands::uninstall::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output, cli.quiet)
                 .await
         }
-        Command::Hugepages { verb } => verbs::hugepages::run(verb, cli.output),
+        Command::Hugepages { verb } => commands::hugepages::run(verb, cli.output),
         Command::Doctor(args) => doctor::run(&args, cli.output),
         Command::SupportBundle { file } => {
             let layout = layout?;

@@ -33,9 +33,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cluster::layout::Layout;
+use crate::commands::{all_kinds, api, api_error, if_there, progress, untyped, wait_until};
 use crate::doctor::{self, DoctorArgs};
 use crate::output::{self, Format};
-use crate::verbs::{all_kinds, api, api_error, if_there, progress, untyped, wait_until};
 
 /// Of each question.
 const DEADLINE: Duration = Duration::from_secs(20);

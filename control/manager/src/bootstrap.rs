@@ -11,7 +11,7 @@ use std::sync::Arc;
 use addax_api::node::DiskSpec;
 use addax_credentials::client::ControllerClient;
 use addax_credentials::host_keys::KeySource;
-use addax_plan::observed::ThisNode;
+use addax_plan::model::observed::ThisNode;
 use kube::{Api, Client};
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};

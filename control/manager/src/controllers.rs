@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use addax_plan::action::{Key, Kind};
+use addax_plan::model::action::{Key, Kind};
 use addax_plan::ownership::{Verdict, verdict};
 use futures::FutureExt;
 use jiff::Timestamp;

@@ -248,13 +248,13 @@ impl LeaseKeeper {
 
     /// How long a renewal holds, in seconds.
     fn seconds(&self) -> i32 {
-        let settings = self.store.read(addax_plan::observed::Observed::settings_in_force);
+        let settings = self.store.read(addax_plan::model::observed::Observed::settings_in_force);
         i32::try_from(settings.node_lease_duration_seconds).unwrap_or(i32::MAX)
     }
 
     /// Time between renewals: as set, but never so long that one failure costs the lease.
     fn interval(&self) -> Duration {
-        let settings = self.store.read(addax_plan::observed::Observed::settings_in_force);
+        let settings = self.store.read(addax_plan::model::observed::Observed::settings_in_force);
         renew_interval(&settings).unsigned_abs()
     }
 }

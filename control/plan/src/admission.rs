@@ -14,9 +14,9 @@ use addax_api::{EngineImage, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, Volume, 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::observed::Tabled;
+use crate::model::observed::Tabled;
+use crate::model::patch::some;
 use crate::recurring::schedule::Schedule;
-use crate::write::some;
 
 /// A creation, change or deletion of an object of `addax.io/v1alpha1`.
 #[derive(Clone, Copy, Debug)]
@@ -212,9 +212,10 @@ mod tests {
         let request =
             Request { old: &object("Replica", json!({"volumeName": "v"})), new: &Value::Null, field_manager: "" };
         assert_eq!(request.needs(), Some(("volumes", "v")));
-        let is_refused =
-            |volume| request.refusal(&json!(crate::build::observed().with(volume).volumes.get("v"))).is_some();
-        let volume = |name, copies| crate::build::volume(name).in_sync(copies);
+        let is_refused = |volume| {
+            request.refusal(&json!(crate::testing::builders::observed().with(volume).volumes.get("v"))).is_some()
+        };
+        let volume = |name, copies| crate::testing::builders::volume(name).in_sync(copies);
         let cases =
             [volume("v", &["x"]), volume("v", &["x", "y"]), volume("v", &["x"]).deleting(), volume("w", &["x"])];
         assert_eq!(cases.map(is_refused), [true, false, false, false]);

@@ -15,10 +15,10 @@ use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketStatus, TicketType}
 use addax_api::{NAMESPACE, ResourceExt, Volume, VolumeAttachment, VolumeAttachmentStatus};
 use jiff::Timestamp;
 
-use crate::action::Action;
-use crate::observed::{Observed, Tabled};
-use crate::volume::{attachment_obstacle, held};
-use crate::write;
+use crate::model::action::Action;
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
+use crate::model::predicates::{attachment_obstacle, held};
 
 /// What is to be done for an attachment now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -36,8 +36,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         .map(|(id, ticket)| (id.clone(), judge(observed, volume, old, node, (id, ticket), now)))
         .collect();
     new.status.get_or_insert_default().tickets = tickets;
-    let mut actions = write::patches(volume, &attached);
-    actions.extend(write::patches(old, &new));
+    let mut actions = patch::patches(volume, &attached);
+    actions.extend(patch::patches(old, &new));
     actions
 }
 
@@ -144,7 +144,7 @@ fn judge(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::build::{at, attachment, engine, node, observed, volume};
+    use crate::testing::builders::{at, attachment, engine, node, observed, volume};
     use addax_api::volume_attachment::TicketType;
     use proptest::prelude::*;
 
@@ -162,7 +162,7 @@ mod tests {
         after.attachments.get("v").unwrap().status.as_ref().unwrap().tickets[ticket].message.clone()
     }
 
-    fn detached() -> crate::build::VolumeBuilder {
+    fn detached() -> crate::testing::builders::VolumeBuilder {
         volume("v").in_sync(&["a"]).state(VolumeState::Detached)
     }
 

@@ -14,10 +14,11 @@ use addax_api::{
 };
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, Object};
-use crate::observed::{AgentView, Observed, Tabled};
-use crate::volume::held;
-use crate::{hash, health, write};
+use crate::health;
+use crate::model::action::{Action, AgentCall, Object};
+use crate::model::observed::{AgentView, Observed, Tabled};
+use crate::model::predicates::held;
+use crate::model::{hash, patch};
 
 /// The CSI driver deletes objects by labels with this prefix, which must not happen to adopted ones.
 const CSI_LABEL_PREFIX: &str = "addax.io/csi-";
@@ -85,7 +86,7 @@ pub(crate) fn restore_snapshots(
             let status = new.status.get_or_insert_default();
             restore_status(status, (uuid, entry), now);
             status.replicas.entry(name.clone()).or_default();
-            write::patches(old, &new)
+            patch::patches(old, &new)
         }
     };
     entries.flat_map(restore).collect()
@@ -118,7 +119,7 @@ pub(crate) fn create_snapshot(
     snapshot.metadata.namespace = Some(NAMESPACE.to_owned());
     snapshot.labels_mut().insert(LABEL_VOLUME.to_owned(), volume.to_owned());
     snapshot.labels_mut().extend(entry.labels.clone());
-    write::hold(&mut snapshot.metadata);
+    patch::hold(&mut snapshot.metadata);
     Action::Create(Box::new(Object::Snapshot(snapshot)))
 }
 

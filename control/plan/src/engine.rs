@@ -23,9 +23,9 @@ use addax_api::volume::Consistency;
 use addax_api::{DesiredState, Engine, InstanceState, ReplicaAddress};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, CallTarget};
-use crate::observed::{AgentEngine, AgentMember, AgentView, CallFailure, MemberMode, Observed, Tabled};
-use crate::write;
+use crate::model::action::{Action, AgentCall, CallTarget};
+use crate::model::observed::{AgentEngine, AgentMember, AgentView, CallFailure, MemberMode, Observed, Tabled};
+use crate::model::patch;
 
 /// How long an engine that its agent calls broken is left before it is started again, in seconds.
 const RESTART_AFTER_SECONDS: i64 = 5;
@@ -43,9 +43,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let mut new = old.clone();
     pass.mirror(&mut new);
     if old.is_deleting() && pass.is_over() {
-        write::release(&mut new.metadata);
+        patch::release(&mut new.metadata);
     }
-    let mut actions = write::patches(old, &new);
+    let mut actions = patch::patches(old, &new);
     actions.extend(pass.ask());
     actions
 }
@@ -174,7 +174,7 @@ impl<'a> Pass<'a> {
     fn joins_until(&self, name: &str, member: &AgentMember) -> Option<Timestamp> {
         let before = self.engine.status.as_ref().and_then(|status| status.replica_modes.get(name));
         let is_new = before.is_none_or(|before| before.mode == Mode::WO && before.progress_percent.is_none());
-        let due = write::after(member.changed_at, JOIN_WITHIN_SECONDS);
+        let due = patch::after(member.changed_at, JOIN_WITHIN_SECONDS);
         (member.mode == MemberMode::Out && member.cause.is_none() && is_new && self.now < due).then_some(due)
     }
 
@@ -222,7 +222,7 @@ impl<'a> Pass<'a> {
                 vec![self.start()]
             }
             InstanceState::Error => {
-                let due = write::after(seen.changed_at, RESTART_AFTER_SECONDS);
+                let due = patch::after(seen.changed_at, RESTART_AFTER_SECONDS);
                 vec![if self.now < due { Action::RequeueAt(due) } else { self.start() }]
             }
             InstanceState::Running => {
@@ -361,7 +361,7 @@ fn mode(member: &AgentMember) -> ReplicaMode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::build::{address, agent, at, calls, engine, failure, node, observed, replica, volume};
+    use crate::testing::builders::{address, agent, at, calls, engine, failure, node, observed, replica, volume};
 
     #[test]
     fn rule_27_the_engine_learns_the_replica_count_and_reports_why_a_replica_left() {

@@ -7,9 +7,9 @@ use addax_api::instance_manager::ImageStatus;
 use addax_api::{EngineImage, InstanceState, condition};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, CallTarget};
-use crate::observed::{AgentView, Observed, Tabled};
-use crate::write::{self, some};
+use crate::model::action::{Action, AgentCall, CallTarget};
+use crate::model::observed::{AgentView, Observed, Tabled};
+use crate::model::patch::{self, some};
 
 /// The version of the agent's copy, if that is of just this image.
 fn version<'a>(agent: &'a AgentView, name: &str, image: &EngineImage) -> Option<&'a String> {
@@ -71,10 +71,10 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
 
     let mut new = old.clone();
     if !old.is_deleting() {
-        write::hold(&mut new.metadata);
+        patch::hold(&mut new.metadata);
     } else if users.is_none() {
-        write::release(&mut new.metadata);
-        return write::patches(old, &new);
+        patch::release(&mut new.metadata);
+        return patch::patches(old, &new);
     }
     let status = new.status.get_or_insert_default();
     if let Some(found) =
@@ -95,5 +95,5 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     condition::set(&mut status.conditions, CONDITION_DEPLOYED, is_deployed, reason, &missing.unwrap_or_default(), now);
     let reason = if users.is_some() { "Used" } else { "Unused" };
     condition::set(&mut status.conditions, CONDITION_IN_USE, users.is_some(), reason, &users.unwrap_or_default(), now);
-    write::patches(old, &new)
+    patch::patches(old, &new)
 }

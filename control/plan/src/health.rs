@@ -14,8 +14,8 @@ use addax_api::{Condition, ConditionStatus, DesiredState, InstanceState, Replica
 use jiff::Timestamp;
 
 use crate::injected::Bug;
-use crate::observed::Observed;
-use crate::volume::state_of;
+use crate::model::observed::Observed;
+use crate::model::predicates::state_of;
 
 /// Why a replica is not healthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,9 +10,10 @@ use addax_api::instance_manager::{Instance, InstanceKind};
 use addax_api::{InstanceManager, InstanceManagerSpec, InstanceState, LABEL_NODE, NAMESPACE, name};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, Object};
-use crate::observed::{AgentView, Observed, Tabled};
-use crate::{engine_image, orphan, rebuilds, support_bundle, upgrade, write};
+use crate::model::action::{Action, AgentCall, Object};
+use crate::model::observed::{AgentView, Observed, Tabled};
+use crate::model::patch;
+use crate::{engine_image, orphan, rebuilds, support_bundle, upgrade};
 
 /// What is to be done for an instance manager now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -50,7 +51,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         // Known without asking, and it must stand here before anybody can open the stream.
         status.address = observed.this_node.agent_address.clone();
     }
-    let mut actions = write::patches(old, &new);
+    let mut actions = patch::patches(old, &new);
     actions.extend(stop_old_engines(observed, node, now));
     actions.extend(rebuilds::limit(observed, node, now));
     actions.extend(more);
@@ -105,7 +106,7 @@ fn stop_old_engines(observed: &Observed, node: &str, now: Timestamp) -> Vec<Acti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::build::{agent, at, engine, instance_manager, node, observed};
+    use crate::testing::builders::{agent, at, engine, instance_manager, node, observed};
 
     #[test]
     fn an_engine_whose_object_stands_elsewhere_is_stopped() {
@@ -128,7 +129,7 @@ mod tests {
         assert_eq!(plan(&seen, "n2", at(0)), []);
         let seen = seen.with(instance_manager("n1"));
         assert!(matches!(&plan(&seen, "n1", at(0))[..], [Action::Delete { .. }]), "it goes with its node");
-        let seen = seen.with(crate::build::node("n1"));
+        let seen = seen.with(crate::testing::builders::node("n1"));
         let actions = plan(&seen, "n1", at(0));
         let [Action::PatchStatus { patch, .. }] = &actions[..] else { panic!("{actions:?}") };
         assert_eq!(patch["status"]["currentState"], "unknown");

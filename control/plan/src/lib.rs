@@ -1,7 +1,7 @@
 //! The decisions of the control plane, as pure functions: a snapshot and the time in, actions out.
 //!
-//! *What it is.* [`plan`] looks at one object in the snapshot ([`observed::Observed`]) and says what its owner has to
-//! do now ([`action::Action`]). Nothing here talks to an API server or an agent, knows a clock or draws a random
+//! *What it is.* [`plan`] looks at one object in the snapshot ([`model::observed::Observed`]) and says what its owner has to
+//! do now ([`model::action::Action`]). Nothing here talks to an API server or an agent, knows a clock or draws a random
 //! number, so every decision can be tried in a test in microseconds, and made twice it is the same.
 //!
 //! *Flow.* `ownership` first: a manager acts only on what it owns. Then the kind's own file decides.
@@ -10,56 +10,44 @@
 //! nothing. No plan ever asks for the removal of data that a volume's record names (consistency rule 22), and none
 //! initialises a record while any replica holds data (rule 21).
 //!
-//! *When things fail.* See the contract of [`action`]: the doer stops at the first failure and plans again.
+//! *When things fail.* See the contract of [`model::action`]: the doer stops at the first failure and plans again.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod action;
 pub mod admission;
 pub mod adoption;
 pub mod attachment;
-mod balance;
 mod chain;
 mod description;
 pub mod engine;
 mod engine_image;
-mod evict;
-pub mod hash;
+pub mod event_recorder;
 pub mod health;
 mod injected;
 pub mod instance_manager;
-pub mod kubernetes;
 pub mod loss;
-mod maintenance;
+pub mod model;
 pub mod node;
-pub mod observed;
 mod orphan;
 pub mod ownership;
-mod rebuild_failures;
 mod rebuilds;
 pub mod recurring;
 pub mod related;
-mod replenish;
 pub mod replica;
 pub mod scheduler;
 pub mod setting;
 pub mod snapshot;
 pub mod source;
 mod support_bundle;
-pub mod telling;
+#[cfg(test)]
+mod testing;
 pub mod upgrade;
 pub mod volume;
-mod write;
-
-#[cfg(test)]
-mod build;
-#[cfg(test)]
-mod world;
 
 use jiff::Timestamp;
 
-use crate::action::{Action, Key, Kind};
-use crate::observed::Observed;
+use crate::model::action::{Action, Key, Kind};
+use crate::model::observed::Observed;
 use crate::ownership::Verdict;
 
 /// What this manager is to do for one object now: nothing if another owns it, a claim if it should own it, else what

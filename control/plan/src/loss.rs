@@ -13,10 +13,11 @@ use std::collections::BTreeSet;
 use addax_api::{Replica, ResourceExt, Snapshot, SnapshotStatus};
 use jiff::Timestamp;
 
-use crate::action::Action;
 use crate::injected::Bug;
-use crate::observed::{Observed, Tabled};
-use crate::{chain, health, write};
+use crate::model::action::Action;
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
+use crate::{chain, health};
 
 /// The snapshots that a replica holds, by whether another replica holds them too.
 #[derive(Debug, Default)]
@@ -85,7 +86,7 @@ impl Copies<'_> {
 
     /// Why `replica` has to stay, and what to do; `None` if no snapshot depends on it.
     pub(crate) fn obstacle(&self, observed: &Observed, replica: &str, now: Timestamp) -> Option<String> {
-        let names = write::some(self.last.iter().map(|snapshot| snapshot.name_any()))?;
+        let names = patch::some(self.last.iter().map(|snapshot| snapshot.name_any()))?;
         let first = self.last.first()?;
         let unreadable = observed.replicas.get(replica).and_then(|found| health::fault(observed, found, now));
         let progress = match (unreadable.filter(|fault| !fault.is_readable()), &first.status) {

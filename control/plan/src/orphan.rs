@@ -10,11 +10,13 @@ use addax_api::orphan::{CONDITION_KEPT, ReplicaLabel};
 use addax_api::{NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, CallTarget, DeleteBy, Object};
 use crate::adoption::FoundVolume;
-use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
-use crate::replica::{is_discarded, judged_by, record_names};
-use crate::{health, loss, source, volume, write};
+use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Object};
+use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
+use crate::model::patch;
+use crate::model::predicates::record_names;
+use crate::replica::{is_discarded, judged_by};
+use crate::{health, loss, source};
 
 /// Whether a Replica object accounts for the data. During an adoption the orphan stays, because it carries the replica's label.
 fn is_claimed(observed: &Observed, name: &str) -> bool {
@@ -98,7 +100,7 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     new.spec.delete_data &= reason == "AgentRefused";
     let status = new.status.get_or_insert_default();
     condition::set(&mut status.conditions, CONDITION_KEPT, true, reason, &message, now);
-    [write::patches(old, &new), more].concat()
+    [patch::patches(old, &new), more].concat()
 }
 
 /// The label of a running replica, with only those snapshots in its description that the replica has.
@@ -152,7 +154,7 @@ fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timesta
         let adopt = format!("`addax volume adopt {of}` recreates that volume when the name is free");
         return Fate::Stays("OtherVolume", format!("it {is} to an earlier volume named {of}; {adopt}, and {by_hand}"));
     }
-    let trusted = volume.filter(|volume| volume::held(volume).is_none());
+    let trusted = volume.filter(|volume| crate::model::predicates::held(volume).is_none());
     let Some((volume, by)) = trusted.and_then(|volume| Some((volume, judged_by(volume, &name)?))) else {
         return Fate::Stays("NoRecord", format!("it may be all that is left of volume {of}; {by_hand}"));
     };
@@ -168,6 +170,6 @@ fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timesta
         return Fate::Stays("VolumeDegraded", format!("volume {of} lacks copies; {by_hand}"));
     }
     let found_at = orphan.creation_timestamp().map_or(now, |time| time.0);
-    let due = write::after(found_at, settings.orphan_auto_deletion_grace_seconds);
+    let due = patch::after(found_at, settings.orphan_auto_deletion_grace_seconds);
     if now < due { Fate::GoesAt(due) } else { Fate::Goes(Some(Box::new(by))) }
 }

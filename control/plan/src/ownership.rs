@@ -13,10 +13,10 @@
 
 use jiff::Timestamp;
 
-use crate::action::{Action, Key, Kind, ObjectRef};
-use crate::hash::rendezvous;
-use crate::observed::{Observed, Tabled};
-use crate::write;
+use crate::model::action::{Action, Key, Kind, ObjectRef};
+use crate::model::hash::rendezvous;
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
 
 /// What a manager is to do with an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +110,7 @@ pub(crate) fn claim(observed: &Observed, key: &Key) -> Vec<Action> {
     let actions = crate::with_kind!(key.kind, K => K::table(observed).get(&key.name).map(|old| {
         let mut new = old.clone();
         new.status.get_or_insert_default().owner_id = me.to_owned();
-        write::patches(old, &new)
+        patch::patches(old, &new)
     }));
     actions.unwrap_or_default()
 }
@@ -148,7 +148,7 @@ pub fn next_expiry(observed: &Observed, now: Timestamp) -> Option<Timestamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::build::{at, node, observed, replica, setting, volume};
+    use crate::testing::builders::{at, node, observed, replica, setting, volume};
 
     const NODES: [&str; 3] = ["n1", "n2", "n3"];
 

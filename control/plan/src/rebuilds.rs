@@ -12,9 +12,9 @@ use addax_api::engine::Mode;
 use addax_api::{Engine, InstanceState, Replica};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, Key, Kind};
-use crate::observed::{Observed, Tabled};
-use crate::write;
+use crate::model::action::{Action, AgentCall, Key, Kind};
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
 
 /// How often a node that rebuilds looks with how many it shares, in seconds.
 const LOOK_SECONDS: i64 = 2;
@@ -65,7 +65,7 @@ pub(crate) fn limit(observed: &Observed, node: &str, now: Timestamp) -> Vec<Acti
     let part = bytes(settings.rebuild_bandwidth_cluster_limit).map(|all| {
         let mut nodes: BTreeSet<&str> = under_way(observed).map(|(engine, _)| engine.spec.node_id.as_str()).collect();
         if !nodes.insert(node) {
-            actions.push(Action::RequeueAt(write::after(now, LOOK_SECONDS)));
+            actions.push(Action::RequeueAt(patch::after(now, LOOK_SECONDS)));
         }
         all / nodes.len() as u64
     });

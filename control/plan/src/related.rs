@@ -9,8 +9,8 @@ use addax_api::node::{CONDITION_READY, DISK_DUPLICATE};
 use addax_api::setting::{DEFAULT_ENGINE_IMAGE, SETTINGS};
 use addax_api::{Node, Replica, Volume, VolumeAttachment, condition};
 
-use crate::action::{Key, Kind};
-use crate::observed::{Observed, Tabled};
+use crate::model::action::{Key, Kind};
+use crate::model::observed::{Observed, Tabled};
 use crate::{rebuilds, recurring};
 
 /// The objects that this manager has to make if they are missing; plan these once at the start.

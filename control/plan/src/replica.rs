@@ -24,10 +24,12 @@ use addax_api::volume::{Rollback, VolumeState};
 use addax_api::{DesiredState, InstanceState, Replica, ResourceExt, Volume};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall, CallTarget, DeleteBy, Severity};
-use crate::observed::{AgentReplica, AgentView, Observed, Tabled};
-use crate::volume::{is_purging, removal_obstacle};
-use crate::{chain, description, health, loss, snapshot, source, write};
+use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Severity};
+use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
+use crate::model::patch;
+use crate::model::predicates::record_names;
+use crate::model::predicates::{is_purging, removal_obstacle};
+use crate::{chain, description, health, loss, snapshot, source};
 
 /// How long a replica that its agent calls broken is left before it is started again, in seconds.
 const RESTART_AFTER_SECONDS: i64 = 5;
@@ -46,11 +48,11 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         match pass.delete(&mut new) {
             Some(last) => actions = last,
             // A copy that the record names is kept running: it may hold what no other has.
-            None if write::is_held(&old.metadata) => {}
+            None if patch::is_held(&old.metadata) => {}
             None => actions.clear(),
         }
     }
-    let mut all = write::patches(old, &new);
+    let mut all = patch::patches(old, &new);
     all.extend(pass.rollback_event(&new));
     all.append(&mut actions);
     all
@@ -168,7 +170,7 @@ impl Pass<'_> {
              read until it has been rebuilt",
             health::named(new)
         );
-        Some(write::event(self.volume()?, Severity::Warning, "ReplicaRolledBack", message))
+        Some(patch::event(self.volume()?, Severity::Warning, "ReplicaRolledBack", message))
     }
 
     /// Whether the volume was deleted with `--cascade=orphan`, which removes the owner references of its replicas.
@@ -219,7 +221,7 @@ impl Pass<'_> {
             (DesiredState::Running, InstanceState::Stopped) => vec![self.start()],
             (DesiredState::Running, InstanceState::Error) => {
                 let changed_at = seen.map_or(self.now, |seen| seen.changed_at);
-                let due = write::after(changed_at, RESTART_AFTER_SECONDS);
+                let due = patch::after(changed_at, RESTART_AFTER_SECONDS);
                 vec![if self.now < due { Action::RequeueAt(due) } else { self.start() }]
             }
             // It runs on while it is made larger.
@@ -261,12 +263,12 @@ impl Pass<'_> {
 
     /// Removes the data if nothing needs it, then lets the object go; `None` while the data has to stay.
     fn delete(&self, new: &mut Replica) -> Option<Vec<Action>> {
-        if !write::is_held(&self.replica.metadata) {
+        if !patch::is_held(&self.replica.metadata) {
             return None;
         }
         let mut released = new.clone();
-        write::release(&mut released.metadata);
-        let let_go = |new: &Replica| write::patches(new, &released);
+        patch::release(&mut released.metadata);
+        let let_go = |new: &Replica| patch::patches(new, &released);
         let conditions = &mut new.status.get_or_insert_default().conditions;
         match self.verdict() {
             Removal::Keep => Some(let_go(new)),
@@ -355,7 +357,7 @@ impl Pass<'_> {
         let objects = self.observed.snapshots.of_volume(&self.replica.spec.volume_name);
         let known: BTreeSet<String> =
             objects.filter_map(|object| object.status.as_ref()).flat_map(snapshot::all_names).collect();
-        let due = write::after(self.replica.metadata.deletion_timestamp.as_ref()?.0, CACHE_DELAY_SECONDS);
+        let due = patch::after(self.replica.metadata.deletion_timestamp.as_ref()?.0, CACHE_DELAY_SECONDS);
         (self.now < due && seen.snapshots.iter().flatten().any(|(uuid, _)| !known.contains(uuid))).then_some(due)
     }
 }
@@ -370,11 +372,6 @@ enum Removal<'a> {
     NotBefore(Timestamp),
     /// It goes, if the volume is still as it was seen and these confirmations succeed.
     Remove(&'a Volume, Vec<Action>),
-}
-
-pub(crate) fn record_names(volume: &Volume, replica: &str) -> bool {
-    let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
-    config.is_some_and(|config| config.names(replica))
 }
 
 /// The record by which the replica's own agent judges once more whether the data may go; none when it goes whatever it is.
@@ -407,7 +404,7 @@ fn is_being_deleted_for_good(volume: &Volume) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::build::{agent, at, calls, failure, node, observed, replica, volume};
+    use crate::testing::builders::{agent, at, calls, failure, node, observed, replica, volume};
     use addax_api::Time;
     use addax_api::recovery::{DiscardedReplica, RecordSummary, RecoveryAccount, RecoveryAction, RecoveryOutcome};
 
@@ -562,7 +559,7 @@ mod tests {
 
     struct Raw(Volume);
 
-    impl crate::build::Part for Raw {
+    impl crate::testing::builders::Part for Raw {
         fn put(self, observed: &mut Observed) {
             observed.volumes.put(std::sync::Arc::new(self.0));
         }

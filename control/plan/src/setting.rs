@@ -8,10 +8,10 @@ use addax_api::setting::{
 use addax_api::{NAMESPACE, ResourceExt, Setting, SettingSpec, Volume};
 use jiff::Timestamp;
 
-use crate::action::{Action, Object, Severity};
-use crate::observed::Observed;
+use crate::model::action::{Action, Object, Severity};
+use crate::model::observed::Observed;
+use crate::model::patch::{self, some};
 use crate::upgrade;
-use crate::write::{self, some};
 
 /// How often is looked whether a choice is in effect, in seconds.
 const LOOK_SECONDS: i64 = 2;
@@ -30,8 +30,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
             if refused.is_none() && (!told.is_empty() || before == old.spec.value) {
                 told.clone_into(&mut new.spec.value);
             }
-            let event = refused.map(|error| write::event(old, Severity::Warning, "BadConfigMap", error.to_string()));
-            return write::patches(old, &new).into_iter().chain(event).collect();
+            let event = refused.map(|error| patch::event(old, Severity::Warning, "BadConfigMap", error.to_string()));
+            return patch::patches(old, &new).into_iter().chain(event).collect();
         }
     }
     let refused = setting::validate(name, &new.spec.value).err().map(|error| error.to_string());
@@ -42,8 +42,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     status.applied = refused.is_none() && waits.is_none();
     let waiting = waits.is_some();
     status.message = refused.or(waits).unwrap_or_default();
-    let mut actions = write::patches(old, &new);
-    actions.extend(waiting.then(|| Action::RequeueAt(write::after(now, LOOK_SECONDS))));
+    let mut actions = patch::patches(old, &new);
+    actions.extend(waiting.then(|| Action::RequeueAt(patch::after(now, LOOK_SECONDS))));
     actions
 }
 
@@ -71,7 +71,7 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
         ENGINE_ISOLATION => {
             let differs = |volume: &&Volume| {
                 let follows = volume.spec.isolation.is_none() && volume.spec.engine_image.is_empty();
-                let wanted = crate::volume::wants_own_process(volume, &settings);
+                let wanted = crate::model::predicates::wants_own_process(volume, &settings);
                 follows && observed.engine_of(&volume.name_any()).is_some_and(|engine| engine.spec.isolated != wanted)
             };
             let volumes = some(observed.volumes.iter().filter(differs).map(ResourceExt::name_any))?;
@@ -112,7 +112,7 @@ fn waits_for_volumes(observed: &Observed, settings: &Settings) -> Option<String>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::build::{at, node, observed, setting, volume};
+    use crate::testing::builders::{at, node, observed, setting, volume};
 
     fn status(seen: &Observed, name: &str) -> (String, bool, String) {
         let status = seen.apply(&plan(seen, name, at(0))).settings.get(name).unwrap().status.clone().unwrap();

@@ -7,9 +7,9 @@ use addax_api::support_bundle::{CONDITION_READY, part_name};
 use addax_api::{ConditionStatus, condition};
 use jiff::Timestamp;
 
-use crate::action::Action;
-use crate::observed::{Observed, Tabled};
-use crate::write::{self, some};
+use crate::model::action::Action;
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch::{self, some};
 
 /// How long a node that lives may take for its part, in seconds.
 const WAIT_SECONDS: i64 = 45;
@@ -24,7 +24,7 @@ pub(crate) fn contribute(observed: &Observed, node: &str) -> Vec<Action> {
             && status.parts.insert(node.to_owned(), part_name(name, node)).is_none()
         {
             actions.push(Action::Collect { bundle: old.reference(), node: node.to_owned() });
-            actions.extend(write::patches(old, &new));
+            actions.extend(patch::patches(old, &new));
         }
     }
     actions
@@ -40,11 +40,11 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     let ready = condition::get(&status.conditions, CONDITION_READY);
     let since = ready.map_or(now, |ready| ready.last_transition_time.0);
     if ready.is_some_and(|ready| ready.status == ConditionStatus::True) {
-        let due = write::after(since, old.spec.ttl_seconds);
+        let due = patch::after(since, old.spec.ttl_seconds);
         return vec![if now < due { Action::RequeueAt(due) } else { Action::Delete { object: old.reference() } }];
     }
     let missing = || observed.nodes.names().filter(|node| !status.parts.contains_key(*node));
-    let due = write::after(since, WAIT_SECONDS);
+    let due = patch::after(since, WAIT_SECONDS);
     let waits = now < due && missing().any(|node| observed.is_alive(node, now));
     let (reason, message) = match some(missing().map(str::to_owned)) {
         None => ("Complete", String::new()),
@@ -52,5 +52,5 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
         Some(nodes) => ("Partial", format!("nothing came from {nodes}")),
     };
     condition::set(&mut status.conditions, CONDITION_READY, !waits, reason, &message, now);
-    write::patches(old, &new).into_iter().chain(waits.then_some(Action::RequeueAt(due))).collect()
+    patch::patches(old, &new).into_iter().chain(waits.then_some(Action::RequeueAt(due))).collect()
 }

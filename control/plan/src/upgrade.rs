@@ -13,11 +13,12 @@ use addax_api::volume::Robustness;
 use addax_api::{ConditionStatus, Engine, InstanceManagerStatus, InstanceState, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
-use crate::action::{Action, AgentCall};
-use crate::observed::{AgentView, Observed, Tabled};
-use crate::volume::{held, state_of};
-use crate::write::{self, some};
-use crate::{engine_image, replenish};
+use crate::engine_image;
+use crate::model::action::{Action, AgentCall};
+use crate::model::observed::{AgentView, Observed, Tabled};
+use crate::model::patch::{self, some};
+use crate::model::predicates::{held, state_of};
+use crate::volume::replenish;
 
 /// The nodes that live and can change over, by name.
 fn nodes(
@@ -64,7 +65,7 @@ pub(crate) fn step(
     } else if let Some(why) =
         call.as_ref().filter(|_| program.proven != image).and_then(|_| obstacle(observed, node, &image, now))
     {
-        ("Waiting", why, Some(Action::RequeueAt(write::after(now, 1))))
+        ("Waiting", why, Some(Action::RequeueAt(patch::after(now, 1))))
     } else {
         ("Replacing", "its data plane is being replaced, or has yet to stay up".to_owned(), call)
     };
@@ -83,7 +84,7 @@ fn obstacle(observed: &Observed, node: &str, image: &str, now: Timestamp) -> Opt
     let has_just_begun = line().any(|(other, _, current)| other == node && current.status == ConditionStatus::True);
     let turn =
         line().map(|(.., current)| current.last_transition_time.0).max().filter(|_| !has_just_begun).unwrap_or(now);
-    if write::after(turn, observed.settings_in_force().engine_upgrade_wait_seconds) <= now {
+    if patch::after(turn, observed.settings_in_force().engine_upgrade_wait_seconds) <= now {
         return None;
     }
     let served = observed.replicas.on_node(node).filter_map(|copy| observed.engine_of(&copy.spec.volume_name));

@@ -3,10 +3,10 @@
 //! *When things fail.* What a call has begun the same call finishes when it is repeated. What nobody comes back for is removed
 //! by [`sweep`].
 
+mod capacity;
 mod health;
 mod metadata;
 pub(crate) mod publish;
-mod room;
 mod service;
 mod snapshots;
 mod sweep;
@@ -51,12 +51,12 @@ pub async fn run(socket: &Path, client: kube::Client, agents: Option<TlsFiles>) 
 pub(crate) struct Controller {
     objects: Objects,
     locks: Locks,
-    room: room::Recent,
+    room: capacity::Recent,
 }
 
 impl Controller {
     pub(crate) fn new(objects: Objects) -> Self {
-        Self { objects, locks: Locks::default(), room: room::Recent::default() }
+        Self { objects, locks: Locks::default(), room: capacity::Recent::default() }
     }
 }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::Status;
 
-use super::room::{self, Room};
+use super::capacity::{self, Room};
 use super::snapshots::{self, Purpose, Wish};
 use super::{Controller, tickets};
 use crate::capability::Use;
@@ -169,7 +169,7 @@ impl Controller {
             snapshot = Some(taken);
         }
         let room = Room::look(&self.objects).await?;
-        let mut spec = room.spec(&class, room::size(range, least, overhead)? + overhead)?;
+        let mut spec = room.spec(&class, capacity::size(range, least, overhead)? + overhead)?;
         spec.source =
             snapshot.map(|snapshot| VolumeSource { snapshot, full: !parameters::is_linked(&origin.parameters) });
         room.require(name, &spec)?;
@@ -220,7 +220,7 @@ impl Controller {
         let volume = self.volume(id).await?;
         let overhead = overhead_of(&volume);
         let has = present_size(&volume).unwrap_or(volume.spec.size);
-        let size = room::size(Some(range), has - overhead, overhead)? + overhead;
+        let size = capacity::size(Some(range), has - overhead, overhead)? + overhead;
         if size > has {
             Room::look(&self.objects).await?.require_growth(id, size)?;
             self.objects.patch::<Volume>(id, json!({"spec": {"size": size}})).await?;

@@ -4,7 +4,7 @@
 //! tests a simulated one. Devices and mounts are the kernel's, so they outlive the plugin; `upkeep` looks after them.
 
 mod cluster;
-mod content;
+pub(crate) mod content;
 pub mod host;
 mod inline;
 mod keys;
@@ -12,8 +12,6 @@ pub mod linux;
 mod paths;
 mod record;
 mod service;
-#[cfg(any(test, feature = "testing"))]
-pub mod simulated;
 mod steps;
 #[cfg(test)]
 mod tests;

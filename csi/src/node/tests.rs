@@ -11,9 +11,9 @@ use tonic::Code;
 use super::cluster::{Access, Cluster};
 use super::content::Format;
 use super::host::{FileSystem, HostKeys, Key};
-use super::simulated::{Disk, Layer, Machine};
 use super::steps::{Stage, Steps};
 use crate::capability::Use;
+use crate::testing::host::{Disk, Layer, Machine};
 use crate::{Abilities, Map, Result};
 
 const SIZE: u64 = 64 << 20;

@@ -9,9 +9,9 @@
 //! | [`matrix`] | the cells, their names, the choice of them |
 //! | [`setup`] | which calls make and export a device |
 //! | [`generator`], [`parse`] | the load generators and what they print |
-//! | [`floor`] | the ping-pong that no engine can beat by much |
-//! | [`contest`], [`race`] | a data plane ready to be measured; pairs of runs |
-//! | [`rest`] | what an idle engine costs, RPC under load |
+//! | [`baseline`] | the ping-pong that no engine can beat by much |
+//! | [`target`], [`ab_test`] | a data plane ready to be measured; pairs of runs |
+//! | [`idle`] | what an idle engine costs, RPC under load |
 //! | [`stats`], [`results`] | medians, ratios, promises; what is kept as JSON |
 //! | [`markdown`], [`html`], [`svg`] | the report |
 //! | [`compare`] | two results, cell by cell |
@@ -19,20 +19,20 @@
 //! *When things fail.* A run that fails is in the report with its reason; the race goes on, and the exit code says so. A
 //! signal ends the race; no process is left.
 
+pub mod ab_test;
+pub mod baseline;
 pub mod compare;
-pub mod contest;
-pub mod floor;
 pub mod generator;
 pub mod html;
+pub mod idle;
 pub mod markdown;
 pub mod matrix;
 pub mod parse;
-pub mod race;
-pub mod rest;
 pub mod results;
 pub mod setup;
 pub mod stats;
 pub mod svg;
+pub mod target;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -131,7 +131,7 @@ pub fn bench(args: &BenchArgs) -> Result<(String, bool), Failure> {
         return Ok((cells.iter().map(|cell| format!("{cell}\n")).collect(), true));
     }
     fs::create_dir_all(&args.out).map_err(|e| Failure::Io(format!("--out {}: {e}", args.out.display())))?;
-    let race = race::run(args, &cells)?;
+    let race = ab_test::run(args, &cells)?;
     let written = write_report(&args.out, &race)?;
     let clean = race.cells.iter().all(|cell| cell.failures.is_empty());
     Ok((format!("{}\n{written}", markdown::page(&race)), clean))

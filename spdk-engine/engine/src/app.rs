@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
+use crate::bdev::mirror::device::limit::RebuildLimit;
 use crate::bdev::registry::Registry;
 use crate::events::EventRing;
-use crate::mirror::device::limit::RebuildLimit;
 use crate::reactor::Core;
 use crate::reactor::net::Net;
 

@@ -4,10 +4,10 @@
 //! |---|---|
 //! | [`reactor`] | one loop per core; seams for clock, disk, net |
 //! | [`bdev`] | the block device trait and the simple devices |
-//! | [`raid`], [`mirror`] | SPDK's raid1; the replicated volume |
-//! | [`nvme`], [`nvmf`] | NVMe/TCP initiator and target |
-//! | [`nbd`] | NBD server |
-//! | [`ublk`], [`vhost`], [`frontend`] | disks for this machine and for virtual ones; what they share |
+//! | [`bdev::raid`], [`bdev::mirror`] | SPDK's raid1; the replicated volume |
+//! | [`bdev::nvme`], [`nvmf`] | NVMe/TCP initiator and target |
+//! | [`frontend::nbd`] | NBD server |
+//! | [`frontend::ublk`], [`frontend::vhost`], [`frontend`] | disks for this machine and for virtual ones; what they share |
 //! | [`listener`] | bounds and deadlines for pending connections; private sockets |
 //! | [`keyring`] | names for key files |
 //! | [`rpc`], [`events`] | JSON-RPC socket, methods, events for agents |
@@ -24,15 +24,10 @@ pub mod events;
 pub mod frontend;
 pub mod keyring;
 pub mod listener;
-pub mod mirror;
-pub mod nbd;
 pub mod nvme;
 pub mod nvmf;
-pub mod raid;
 pub mod reactor;
 pub mod rpc;
 pub mod start;
 #[cfg(test)]
 pub mod testing;
-pub mod ublk;
-pub mod vhost;

@@ -10,14 +10,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_engine::app::{App, Options, Phase};
+use addax_engine::bdev::mirror::device::limit::RebuildLimit;
+use addax_engine::bdev::{mirror, nvme, raid};
 use addax_engine::cpus::{Cpus, parse_cpus};
-use addax_engine::mirror::device::limit::RebuildLimit;
+use addax_engine::frontend::{nbd, ublk, vhost};
 use addax_engine::rpc::config::Config;
 use addax_engine::rpc::framework::{InitGate, LOG_LEVELS, Logging};
 use addax_engine::rpc::server::Server;
 use addax_engine::rpc::{self, Methods};
 use addax_engine::start::{StartConfig, run};
-use addax_engine::{bdev, frontend, keyring, mirror, nbd, nvme, nvmf, raid, ublk, vhost};
+use addax_engine::{bdev, frontend, keyring, nvmf};
 use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
 use blob_tool::BlobTool;
 use clap::{Parser, Subcommand};

@@ -17,14 +17,14 @@
 //!   names it is done, which may be after `HostDone` if a leg was dropped meanwhile.
 //! - Every [`Action::Swap`] gets exactly one [`Input::SwapAnswer`], within the runner's own deadline
 //!   ([`SwapOutcome::Unknown`] when it passed).
-//! - After [`Event::Checkpointed`] the runner merges the checkpoints of [`crate::Core::record`] into the membership record, and
+//! - After [`Event::Checkpointed`] the runner merges the checkpoints of [`crate::Mirror::record`] into the membership record, and
 //!   retries until that succeeds. When the core has ended, the runner does the same or passes them to the next opener (rule 24).
 //! - The time given with an input is read from the clock after the inputs before it had arrived. An engine that was
 //!   stopped in between must not answer a read by a time from before the stop (rule 16).
 //! - A meta write is durable when it is answered (force unit access, or a flush after it). `MetaIo` is answered as
 //!   `LegIo` is, but a read that succeeded by [`Input::MetaRead`].
-//! - Where checksums are kept ([`crate::Core::keeps_sums`]) the runner tells those of a host's write when it sends it
-//!   ([`crate::Core::note_sums`]), and those of what was read by `ReadDone`.
+//! - Where checksums are kept ([`crate::Mirror::keeps_sums`]) the runner tells those of a host's write when it sends it
+//!   ([`crate::Mirror::note_sums`]), and those of what was read by `ReadDone`.
 //! - Hashes of the same blocks on two legs are equal only when the blocks are: the runner asks all legs under one key, drawn
 //!   anew for every rebuild and never shown to hosts.
 //! - A write of [`Payload::Copy`] fails with [`LegError::NoSpace`] only if a block that differs cannot be changed. All blocks
@@ -35,8 +35,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::config::{Config, ConfigVersion, Head, HeadId, ReplicaId, SnapshotId, TreeVersion};
-use crate::meta::MetaError;
+use crate::format::MetaError;
+use crate::membership::record::{Config, ConfigVersion, Head, HeadId, ReplicaId, SnapshotId, TreeVersion};
 use crate::rollback::Rollback;
 
 /// A point in time in nanoseconds of a clock that never goes back and that runs on while the machine is suspended
@@ -59,7 +59,7 @@ pub struct IoId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SwapId(pub u64);
 
-/// Number of a copy buffer of `copy_window_blocks`, below [`crate::Core::copy_slots`].
+/// Number of a copy buffer of `copy_window_blocks`, below [`crate::Mirror::copy_slots`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopySlot(pub u32);
 
@@ -91,7 +91,7 @@ impl Op {
     }
 }
 
-/// What is done with a leg's meta area, in blocks of [`crate::meta::META_BLOCK_BYTES`].
+/// What is done with a leg's meta area, in blocks of [`crate::format::META_BLOCK_BYTES`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaOp {
     /// Read blocks.
@@ -585,7 +585,7 @@ pub enum Input {
         /// The bytes.
         data: Arc<[u8]>,
     },
-    /// The data of a read of a leg has come, where checksums are kept ([`crate::Core::to_check`]). Else, and when it
+    /// The data of a read of a leg has come, where checksums are kept ([`crate::Mirror::to_check`]). Else, and when it
     /// failed, that is told by `LegDone`.
     ReadDone {
         /// Which leg.

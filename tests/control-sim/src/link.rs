@@ -85,7 +85,7 @@ impl Link {
             Weather::Fine => false,
             Weather::Away => true,
             Weather::Refused(_) | Weather::LostAnswers if writes => {
-                let is_drawn = addax_plan::hash::hash(&[&state.requests.to_string()]) & 1 == 0;
+                let is_drawn = addax_plan::model::hash::hash(&[&state.requests.to_string()]) & 1 == 0;
                 let in_a_row = state.in_a_row.entry(request.uri().path().to_owned()).or_default();
                 *in_a_row = if is_drawn && *in_a_row < FAULTS_IN_A_ROW { *in_a_row + 1 } else { 0 };
                 *in_a_row > 0

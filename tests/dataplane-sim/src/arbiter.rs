@@ -4,8 +4,8 @@ use std::cell::RefCell;
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use mirror_sim::Rng;
 use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
+use mirror_sim::Rng;
 
 use crate::site::Site;
 

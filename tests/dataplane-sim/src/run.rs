@@ -12,8 +12,8 @@ use std::rc::Rc;
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use mirror_sim::Rng;
 use mirror_core::{Config, ConfigNumber, EngineInstance, Epoch, Lineage, ReplicaId};
+use mirror_sim::Rng;
 
 use crate::arbiter::{ARBITER, Arbiter};
 use crate::disk::BLOCK_BYTES;

@@ -12,11 +12,12 @@ use std::sync::Arc;
 
 use addax_engine::app::{App, Options, Phase};
 use addax_engine::bdev::{self, examine};
+use addax_engine::bdev::{mirror, nvme};
+use addax_engine::nvmf;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use addax_engine::reactor::idle::Policy;
 use addax_engine::reactor::{CONTROL, Core, Reactor};
 use addax_engine::rpc::{self, Methods};
-use addax_engine::{mirror, nvme, nvmf};
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
 use futures::channel::oneshot;
 use serde_json::Value;

@@ -10,7 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use addax_engine::mirror::convert::ConfigJson;
+use addax_engine::bdev::mirror::convert::ConfigJson;
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use base64::Engine as _;

@@ -14,10 +14,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_engine::app::{App, Options, Phase};
+use addax_engine::bdev::{mirror, raid};
 use addax_engine::reactor::idle::Policy;
 use addax_engine::reactor::{CONTROL, Reactor};
 use addax_engine::rpc::Methods;
-use addax_engine::{bdev, mirror, nvmf, raid};
+use addax_engine::{bdev, nvmf};
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
 use serde_json::{Value, json};
 

@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mirror_core::recover::{AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, may_delete, recover};
+use mirror_core::opener::recover::{
+    AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, may_delete, recover,
+};
 use mirror_core::{Config, ConfigVersion, EngineInstance, Epoch, Lineage, ReplicaId, SwapOutcome};
 
 use crate::faults::MS;

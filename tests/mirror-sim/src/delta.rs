@@ -9,7 +9,7 @@
 //! Everything may differ when stamps cannot tell: the data was deleted, the record has a new lineage, a meta area could not
 //! be read, or a member may have lost its cache.
 
-use mirror_core::meta::RegionBits;
+use mirror_core::format::RegionBits;
 use mirror_core::{Config, CopySlot, Epoch, LegId, ReplicaId};
 
 use crate::engine::COPY_QUEUE_DEPTH;

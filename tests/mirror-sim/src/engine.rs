@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mirror_core::{
-    Action, Checkpoint, Checkpoints, Config, ConfigNumber, Core, EngineInstance, Epoch, Event as CoreEvent, HostId,
-    Input, IoId, LegError, LegId, MetaOp, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
+    Action, Checkpoint, Checkpoints, Config, ConfigNumber, EngineInstance, Epoch, Event as CoreEvent, HostId, Input,
+    IoId, LegError, LegId, MetaOp, MetaUnreadable, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
     Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, SwapReason, VolumeId,
 };
 
@@ -54,7 +54,7 @@ pub(crate) struct Node {
 #[derive(Debug)]
 pub(crate) enum Job {
     Opening(Box<Opener>),
-    Serving(Box<Core>),
+    Serving(Box<Mirror>),
     Finished,
 }
 
@@ -564,7 +564,7 @@ impl World {
         }
         self.note_unconfirmed(&params.config);
         let legs = params.legs.clone();
-        let core = match Core::open(params) {
+        let core = match Mirror::open(params) {
             Ok(core) => core,
             Err(error) => return self.fail(format!("the core refuses what the opener gave it: {error}")),
         };

@@ -2,7 +2,7 @@
 //!
 //! *What it is.* Two engines, three replicas with disks and sessions, one arbiter, a network that delays, loses and
 //! cuts, hosts that write unique values and retry, one that goes on reading from an engine that was replaced, and a
-//! manager that opens the volume elsewhere when it doubts the engine. The engines run `mirror_core::Core` and
+//! manager that opens the volume elsewhere when it doubts the engine. The engines run `mirror_core::Mirror` and
 //! `mirror_core::Opener`: the very code of the product. One seed is one run; the same seed gives the same run.
 //!
 //! *What is checked.*

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use mirror_core::meta::Superblock;
+use mirror_core::format::Superblock;
 use mirror_core::{CopySlot, Input, IoId, LegError, LegId, MetaOp, MetaUnreadable, OpenInput};
 
 use crate::engine::{COPY_QUEUE_DEPTH, Job};

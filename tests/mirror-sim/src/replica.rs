@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mirror_core::meta::{
+use mirror_core::format::{
     Geometry, META_BLOCK_BYTES, RegionBits, SUPERBLOCK_SLOTS, Superblock, decode_bits, newest_superblock,
 };
 use mirror_core::{Checkpoint, EngineInstance, Epoch, HeadId, LegError, MetaOp, Op, ReplicaFacts, SnapshotId};

@@ -15,8 +15,8 @@
 
 use std::collections::BTreeSet;
 
-use mirror_core::heads::{Over, Spare, change_over, may_go};
-use mirror_core::meta::Superblock;
+use mirror_core::format::Superblock;
+use mirror_core::ops::heads::{Over, Spare, change_over, may_go};
 use mirror_core::{
     Checkpoint, Config, EngineInstance, Epoch, Head, HeadId, Input, ReplicaId, RevertError, SnapshotId, TreeVersion,
 };

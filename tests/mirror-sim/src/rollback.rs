@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mirror_core::meta::{RegionBits, newest_superblock};
+use mirror_core::format::{RegionBits, newest_superblock};
 use mirror_core::rollback::merge_checkpoints;
 use mirror_core::{Checkpoint, Checkpoints, Config, HeadId, LegId, Rollback, SnapshotId};
 

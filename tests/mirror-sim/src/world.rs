@@ -15,7 +15,7 @@ use mirror_core::{
     LegError, LegId, Lineage, MetaOp, Op, RaisedInVain, ReplicaFacts, ReplicaId, SnapshotId, SwapId, SwapOutcome,
 };
 
-use mirror_core::meta::{Geometry, SumsArea};
+use mirror_core::format::{Geometry, SumsArea};
 
 use crate::arbiter::Arbiter;
 use crate::client::{Client, ClientOp, DEPTH_MAX};

@@ -1,7 +1,7 @@
 //! The arbiter: where the configuration record of a volume is kept and swapped (rules 6, 7, 21 and 23).
 //!
 //! *What it is.* A trait, in the words of the mirror core. [`KubeArbiter`] is the Volume object's
-//! `status.config`; [`MemoryArbiter`] is for tests and can misbehave.
+//! `status.config`; `MemoryArbiter` is for tests and can misbehave.
 //!
 //! *Invariants.* `Committed` is said only when the record is what was proposed by this very proposal or by an earlier
 //! sending of it; `Refused` only together with the record that was read *and* when nothing that was sent for this call
@@ -18,11 +18,9 @@
 //! acknowledgement goes out meanwhile.
 
 mod kube;
-mod memory;
 mod record;
 
 pub use self::kube::KubeArbiter;
-pub use memory::{Fault, MemoryArbiter};
 pub use record::{
     RecordParseError, block_size, checkpoint_from_api, checkpoint_to_api, config_to_mirror, config_to_record,
     describe_rollback, mirror_to_config, record_to_config,
@@ -113,7 +111,7 @@ pub enum Concluded {
 
 impl Conclusion {
     /// Who is set aside afterwards: those that were and those that are now, without the members.
-    fn set_aside(&self, before: &[DiscardedReplica]) -> Vec<DiscardedReplica> {
+    pub(crate) fn set_aside(&self, before: &[DiscardedReplica]) -> Vec<DiscardedReplica> {
         let named = |replica: &str| {
             let sets = self.config.in_sync.iter().chain(&self.config.rebuilding);
             sets.into_iter().any(|name| name.as_str() == replica)
@@ -131,7 +129,7 @@ impl Conclusion {
 
 /// What to do with a record that was read, on the way to `next`.
 #[derive(Debug, PartialEq, Eq)]
-enum Judgement {
+pub(crate) enum Judgement {
     /// It is what was expected: write this.
     Write(Box<Config>),
     /// It is `next` already: an earlier sending of this proposal was committed.
@@ -142,7 +140,7 @@ enum Judgement {
 
 /// Compares the record with what a swap expects. Only one engine instance writes within an epoch, and its agent sends
 /// one proposal at a time, so a record equal to `next` was written by an earlier sending of the same proposal.
-fn judge(current: &Config, expect: &ConfigVersion, next: &Config) -> Judgement {
+pub(crate) fn judge(current: &Config, expect: &ConfigVersion, next: &Config) -> Judgement {
     let mut next = next.clone();
     next.keep_checkpoints(current);
     if *current == next {
@@ -155,7 +153,7 @@ fn judge(current: &Config, expect: &ConfigVersion, next: &Config) -> Judgement {
 }
 
 /// Compares the record with that of an engine whose checkpoints are to be recorded.
-fn judge_checkpoints(current: &Config, of: &Config) -> Judgement {
+pub(crate) fn judge_checkpoints(current: &Config, of: &Config) -> Judgement {
     if current.engine_instance != of.engine_instance {
         return Judgement::Refuse;
     }

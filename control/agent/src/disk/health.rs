@@ -413,7 +413,7 @@ pub(super) fn overwritten(place: &Path) -> Away {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake_plane::FakeStore;
+    use crate::testing::data_plane::FakeStore;
 
     const SIZE: u64 = 8 << 20;
 

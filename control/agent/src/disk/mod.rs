@@ -30,7 +30,7 @@ mod ledger;
 mod owner;
 mod probe;
 mod space;
-mod tell;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -31,7 +31,7 @@ use uuid::Uuid;
 use super::attach::{Attach, Refusal, Step};
 use super::health::{self, Health, Monitor, Report};
 use super::space::FileSystem;
-use super::{Away, DiskContext, DiskState, ReadyDisk, Records, Table, Unmanaged, Usage, is_same_place, probe, tell};
+use super::{Away, DiskContext, DiskState, ReadyDisk, Records, Table, Unmanaged, Usage, is_same_place, probe, status};
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::rpc::{Lvol, Lvstore, RpcError};
@@ -640,7 +640,7 @@ impl Owner {
     fn tell(&self) {
         let mut disk = pb::Disk {
             name: self.name().to_owned(),
-            wish: Some(tell::wish(&self.record.wish)),
+            wish: Some(status::wish(&self.record.wish)),
             device: self.device.clone(),
             fingerprint: self.fingerprint.clone(),
             ..pb::Disk::default()
@@ -666,7 +666,7 @@ impl Owner {
                 disk.message = away.message.clone();
             }
         }
-        tell::usage(&mut disk, &self.usage);
+        status::usage(&mut disk, &self.usage);
         self.table.ledger(self.name()).configure(&self.context.node, &disk, &self.usage);
         self.context.hub.set(Key::Disk(self.name().to_owned()), Object::Disk(disk));
     }

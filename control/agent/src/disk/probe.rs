@@ -462,7 +462,7 @@ mod tests {
         let size = 64 << 20;
         let (_dir, path) = file(size, &[]);
         let names = StoreNames { name: "lvs".to_owned(), uuid: uuid::Uuid::from_u128(7) };
-        let geometry = crate::fake_plane::FakeStore::geometry(size);
+        let geometry = crate::testing::data_plane::FakeStore::geometry(size);
         let mut super_block = geometry.super_block(BsType::LVOLSTORE);
         let write = |at, bytes: &[u8]| {
             File::options().write(true).open(&path).unwrap().write_all_at(bytes, at).unwrap();

@@ -3,8 +3,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use super::*;
-use crate::fake_plane::{Fabric, FakeLvol, FakePlane};
 use crate::supervise;
+use crate::testing::data_plane::{Fabric, FakeLvol, FakePlane};
 use serde_json::json;
 
 struct Node {
@@ -102,7 +102,7 @@ impl Node {
         self.plane.lock().unwrap().state.lock().unwrap().called(part).len()
     }
 
-    fn with_plane<T>(&self, work: impl FnOnce(&mut crate::fake_plane::FakeState) -> T) -> T {
+    fn with_plane<T>(&self, work: impl FnOnce(&mut crate::testing::data_plane::FakeState) -> T) -> T {
         work(&mut self.plane.lock().unwrap().state.lock().unwrap())
     }
 
@@ -406,7 +406,7 @@ fn opening(state: &watch::Receiver<DiskState>) -> Uuid {
 
 #[tokio::test]
 async fn a_device_that_was_gone_for_a_moment_counts_as_opened_anew() {
-    use crate::fake_plane::FakeSubsystem;
+    use crate::testing::data_plane::FakeSubsystem;
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
     node.until("d", "").await;
@@ -489,7 +489,7 @@ async fn a_remote_disk_is_away_while_its_target_is() {
     let dir = tempfile::tempdir().unwrap();
     let target = FakePlane::serve(dir.path(), true, Fabric::default());
     node.plane.lock().unwrap().reach(&target, "127.0.0.1", 4420);
-    let mut subsystem = crate::fake_plane::FakeSubsystem::default();
+    let mut subsystem = crate::testing::data_plane::FakeSubsystem::default();
     subsystem.hosts.insert(addax_api::nqn::disk_host_nqn("n", "far"));
     subsystem.namespaces.push(json!({"nsid": 1, "bdev_name": "far"}));
     target.state.lock().unwrap().subsystems.insert("nqn.far".to_owned(), subsystem);
@@ -506,7 +506,8 @@ async fn a_remote_disk_is_away_while_its_target_is() {
     let plane = node.plane.lock().unwrap().clone();
     let looks = node.calls("bdev_nvme_get_controllers");
     node.reconnect().await;
-    let looked = |plane: &crate::fake_plane::FakeState| plane.called("bdev_nvme_get_controllers").len() > looks;
+    let looked =
+        |plane: &crate::testing::data_plane::FakeState| plane.called("bdev_nvme_get_controllers").len() > looks;
     plane.wait_until("looked at", looked).await;
     assert_eq!(node.hub.disk("far").unwrap().reason, "");
     node.reconnect().await;

@@ -19,13 +19,13 @@ mod checkpoints;
 mod device;
 mod events;
 mod frontend;
+mod membership;
 mod open;
 mod owner;
 mod peers;
 mod raid;
 mod recover;
 mod stats;
-mod swaps;
 mod trim;
 
 pub use peers::Peers;

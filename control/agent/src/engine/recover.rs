@@ -1,7 +1,7 @@
 //! Puts another record in a volume's place: by force, or rebuilt from what the replicas know (rules 11 and 21).
 //!
 //! *What it is.* One call, [`Engines::recover`], for a volume that no engine serves. The decisions are
-//! [`mirror_core::recover`] and [`mirror_core::force`]; here are the hands, as in `open`:
+//! [`mirror_core::opener::recover`] and [`mirror_core::opener::force`]; here are the hands, as in `open`:
 //! ```text
 //! read record ─▶ ask every replica's agent ─▶ CAS of an epoch above all ─▶ promote ─▶ read superblocks ─▶ decide ─▶ conclude
 //! ```
@@ -30,9 +30,9 @@ use addax_api::recovery::{self as api, RecordSummary, RecoveryAccount, RecoveryA
 use addax_proto::engine_v1 as pb;
 use futures::future::join_all;
 use jiff::Timestamp;
-use mirror_core::force::{ForceEvidence, ForceRefusal, Forced, Found, force_open};
-use mirror_core::meta::{ReplicaState, SUPERBLOCK_SLOTS, Superblock, newest_superblock};
-use mirror_core::recover::{
+use mirror_core::format::{ReplicaState, SUPERBLOCK_SLOTS, Superblock, newest_superblock};
+use mirror_core::opener::force::{ForceEvidence, ForceRefusal, Forced, Found, force_open};
+use mirror_core::opener::recover::{
     AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, recover, with_checkpoints,
 };
 use mirror_core::{

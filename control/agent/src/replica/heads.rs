@@ -2,7 +2,7 @@
 //!
 //! *What it is.* The owner's steps that prepare a head from a snapshot beside the one that is served, change over to it at a
 //! promote, and delete heads that nothing can want any more. A head is an lvol; one that a revert has made is named after the
-//! replica and the head's UUID. When to change over and what may go is decided in [`mirror_core::heads`].
+//! replica and the head's UUID. When to change over and what may go is decided in [`mirror_core::ops::heads`].
 //!
 //! *Invariants.*
 //! - A head is prepared only for the engine that the replica was promoted to, and nothing that is served changes by it.
@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use mirror_core::heads::{Over, Spare, change_over, may_go};
+use mirror_core::ops::heads::{Over, Spare, change_over, may_go};
 use mirror_core::{ConfigError, Epoch, HeadId};
 use uuid::Uuid;
 

@@ -698,7 +698,7 @@ impl Owner {
     async fn ensure_meta(&mut self, disk: &ReadyDisk, known: Option<Uuid>, size: u64) -> Result<Uuid, AgentError> {
         let damaged = |text: String| Err(AgentError::Damaged(text));
         let client = &disk.plane.client;
-        let internal = |error: mirror_core::meta::MetaError| AgentError::Internal(error.to_string());
+        let internal = |error: mirror_core::format::MetaError| AgentError::Internal(error.to_string());
         let (bytes, least) =
             (MetaArea::bytes_for(size).map_err(internal)?, MetaArea::least_for(size).map_err(internal)?);
         let name = meta_lvol_name(&self.name);

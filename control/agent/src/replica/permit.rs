@@ -2,7 +2,7 @@
 //!
 //! *What it is.* A caller that removes a replica because a volume does without it says by which record it judges. What the
 //! replica itself knows, its superblock and what it was promoted to, is then held against that record: one that knows as much
-//! stays, since the record may be an old copy. The decision is [`mirror_core::recover::may_delete`].
+//! stays, since the record may be an old copy. The decision is [`mirror_core::opener::recover::may_delete`].
 //!
 //! *When things fail.* A superblock that cannot be read keeps the data. Where there is none, because only a stock engine has used
 //! the replica or its data plane cannot read it, what the replica was promoted to is all there is to go by.
@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 
 use addax_api::VolumeConfig;
 use addax_proto::engine_v1 as pb;
-use mirror_core::meta::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
-use mirror_core::recover::{ReplicaKnows, Report, may_delete};
+use mirror_core::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
+use mirror_core::opener::recover::{ReplicaKnows, Report, may_delete};
 use mirror_core::{Config, ConfigNumber, Epoch, Lineage, ReplicaId};
 use uuid::Uuid;
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use addax_api::volume::{Checkpoint, Rollback, SnapshotTree};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use mirror_core::meta::{META_BLOCK_BYTES, RegionBits};
+use mirror_core::format::{META_BLOCK_BYTES, RegionBits};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

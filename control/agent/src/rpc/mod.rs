@@ -11,9 +11,9 @@
 //! read the state before they repeat anything. [`RpcError::Method`] is the data plane's own answer.
 
 mod addax;
+mod coalesce;
 mod framing;
 mod frontends;
-mod looks;
 mod lvol;
 mod raid;
 mod spdk;
@@ -41,7 +41,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use self::looks::Looks;
+use self::coalesce::Looks;
 
 /// Calls in flight on one connection. The socket's own buffer takes 256 KiB of requests; ours are below 4 KiB, except large labels.
 pub const CALLS_MAX: usize = 32;

@@ -9,22 +9,22 @@
 //!
 //! *When things fail.* A file that cannot be read or parsed counts as absent.
 
+mod access_policy;
 mod disks;
 mod engines;
 pub(crate) mod reserve;
 pub mod slots;
 mod table;
-mod terms;
 
+pub use access_policy::Terms;
 pub use disks::{DiskIdentity, DiskRecord, DiskStore, DiskWish, Forming, Place};
 pub use engines::{EngineStore, EngineWish, MemberWish, Served};
-pub use terms::Terms;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use mirror_core::meta::{Geometry, META_BLOCK_BYTES, MetaError, SumsArea, sum_blocks};
+use mirror_core::format::{Geometry, META_BLOCK_BYTES, MetaError, SumsArea, sum_blocks};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 

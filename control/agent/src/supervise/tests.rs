@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::fake_plane::{Fabric, FakePlane};
+use crate::testing::data_plane::{Fabric, FakePlane};
 use std::path::Path;
 use tokio::time::timeout;
 

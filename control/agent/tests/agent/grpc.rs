@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_agent::arbiter::MemoryArbiter;
+use addax_agent::testing::arbiter::MemoryArbiter;
 use addax_agent::{Agent, AgentConfig, DataPlaneConfig};
 use addax_credentials::Identity;
 use addax_credentials::tls::TlsFiles;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_agent::arbiter::MemoryArbiter;
+use addax_agent::testing::arbiter::MemoryArbiter;
 use addax_agent::{Agent, AgentConfig, DataPlaneConfig, stop_data_plane};
 use addax_api::nqn::{engine_host_nqn, replica_nqn};
 use addax_proto::engine_v1 as pb;

@@ -1,4 +1,4 @@
-//! Writes events (`events.k8s.io/v1`) as [`addax_plan::telling`] decides: new ones, or the count of one that happens
+//! Writes events (`events.k8s.io/v1`) as [`addax_plan::event_recorder`] decides: new ones, or the count of one that happens
 //! again.
 //!
 //! *When things fail.* An event that cannot be written is lost, and says so in the log; no pass ends by it.
@@ -6,8 +6,8 @@
 use std::sync::PoisonError;
 
 use addax_api::{GROUP, VERSION};
-use addax_plan::action::{ObjectRef, Severity};
-use addax_plan::telling::{Telling, Words};
+use addax_plan::event_recorder::{Telling, Words};
+use addax_plan::model::action::{ObjectRef, Severity};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::events::v1::Event;

@@ -3,8 +3,8 @@
 use addax_api::kubernetes::{CSI_DRIVER, LABEL_AGENT_OF, budget_name};
 use addax_api::support_bundle::{PART_KEY, part_name};
 use addax_api::{GROUP, LABEL_NODE, VERSION};
-use addax_plan::action::{Kind, ObjectRef};
-use addax_plan::kubernetes::Write;
+use addax_plan::model::action::{Kind, ObjectRef};
+use addax_plan::model::kubernetes::Write;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;

@@ -1,6 +1,6 @@
 //! Carries actions out: the one place that writes to the API server.
 //!
-//! *Contract.* The one of `addax_plan::action`: in order, the first failure ends the pass; every patch holds only for
+//! *Contract.* The one of `addax_plan::model::action`: in order, the first failure ends the pass; every patch holds only for
 //! the version that the plan saw, or the one that an earlier write of the same pass made; what the API server answers
 //! is in the datastore before the pass ends.
 //!
@@ -18,8 +18,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_api::kubernetes::FIELD_MANAGER;
-use addax_plan::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
-use addax_plan::telling::Teller;
+use addax_plan::event_recorder::Teller;
+use addax_plan::model::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
 use jiff::Timestamp;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Client};

@@ -4,8 +4,8 @@ use super::*;
 use addax_api::{NAMESPACE, Setting, SettingSpec, Volume, VolumeSpec, crds};
 use addax_apiserver::fault::{Fault, FaultHook, Outcome};
 use addax_apiserver::{Embedded, ServerConfig};
-use addax_plan::action::Severity;
-use addax_plan::observed::{Tabled, ThisNode};
+use addax_plan::model::action::Severity;
+use addax_plan::model::observed::{Tabled, ThisNode};
 use k8s_openapi::api::events::v1::Event;
 use kube::api::ObjectMeta;
 

@@ -6,7 +6,7 @@ use addax_api::access::{Frontend, Qos, Terms};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{InstanceState, ReplicaAddress};
-use addax_plan::action::{AgentCall, DeleteBy, Recovery, Revert, SnapshotCopying};
+use addax_plan::model::action::{AgentCall, DeleteBy, Recovery, Revert, SnapshotCopying};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 use pb::data_planes_client::DataPlanesClient;

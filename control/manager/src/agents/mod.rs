@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use addax_plan::action::{AgentCall, Key, Kind};
-use addax_plan::observed::{Observed, Tabled};
+use addax_plan::model::action::{AgentCall, Key, Kind};
+use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::ownership::{self, Verdict};
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;

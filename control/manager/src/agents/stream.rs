@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_plan::observed::AgentView;
+use addax_plan::model::observed::AgentView;
 use addax_proto::engine_v1 as pb;
 use jiff::Timestamp;
 use pb::events_client::EventsClient;

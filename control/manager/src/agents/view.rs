@@ -10,7 +10,7 @@ use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
 use addax_api::volume::{Checkpoint, ConsistencyReason, Rollback};
 use addax_api::{Address, InstanceState};
-use addax_plan::observed::{
+use addax_plan::model::observed::{
     AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DiskWish, MemberMode,
     Program, Software,
 };

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
-use addax_plan::action::{CallTarget, Key, Kind};
-use addax_plan::observed::{AgentDisk, AgentEngine, AgentReplica, AgentView, CallFailure, Observed, Software};
+use addax_plan::model::action::{CallTarget, Key, Kind};
+use addax_plan::model::observed::{AgentDisk, AgentEngine, AgentReplica, AgentView, CallFailure, Observed, Software};
 use addax_plan::related;
 use jiff::{SignedDuration, Timestamp};
 
@@ -359,7 +359,7 @@ fn keep_times(old: &AgentView, view: &mut AgentView) {
 mod tests {
     use super::*;
     use addax_api::InstanceState;
-    use addax_plan::observed::ThisNode;
+    use addax_plan::model::observed::ThisNode;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1000 + second).unwrap()

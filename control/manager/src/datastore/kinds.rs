@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use addax_plan::observed::Tabled;
+use addax_plan::model::observed::Tabled;
 use k8s_openapi::NamespaceResourceScope;
 use kube::Resource;
 use serde::de::DeserializeOwned;

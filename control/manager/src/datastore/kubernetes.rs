@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use addax_api::NAMESPACE;
 use addax_api::kubernetes::{CSI_DRIVER, SETTINGS_CONFIG_MAP, budget_name};
-use addax_plan::action::{Key, Kind};
-use addax_plan::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod};
-use addax_plan::observed::{Observed, Tabled};
+use addax_plan::model::action::{Key, Kind};
+use addax_plan::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod};
+use addax_plan::model::observed::{Observed, Tabled};
 use addax_plan::related;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;

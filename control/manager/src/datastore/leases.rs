@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use addax_api::setting::Settings;
-use addax_plan::observed::NodeLease;
+use addax_plan::model::observed::NodeLease;
 use addax_plan::{ownership, related};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -144,7 +144,7 @@ pub(crate) fn renew_interval(settings: &Settings) -> SignedDuration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use addax_plan::observed::ThisNode;
+    use addax_plan::model::observed::ThisNode;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
     use kube::api::ObjectMeta;
 

@@ -28,8 +28,8 @@ pub(crate) mod watch;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use addax_plan::action::{CallTarget, Key, Kind};
-use addax_plan::observed::{Observed, ThisNode};
+use addax_plan::model::action::{CallTarget, Key, Kind};
+use addax_plan::model::observed::{Observed, ThisNode};
 use addax_plan::related;
 use jiff::Timestamp;
 use tokio::sync::Notify;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use addax_api::volume::VolumeState;
 use addax_api::{ObjectMeta, Volume};
-use addax_plan::action::{CallTarget, Key, Kind};
-use addax_plan::observed::Observed;
+use addax_plan::model::action::{CallTarget, Key, Kind};
+use addax_plan::model::observed::Observed;
 use addax_plan::related;
 
 use super::{Datastore, State, Stored};
@@ -236,7 +236,7 @@ impl State {
 mod tests {
     use super::*;
     use addax_api::{Volume, VolumeSpec};
-    use addax_plan::observed::ThisNode;
+    use addax_plan::model::observed::ThisNode;
 
     fn store() -> Datastore {
         Datastore::new(ThisNode { name: "n1".to_owned(), ..ThisNode::default() })

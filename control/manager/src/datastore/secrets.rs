@@ -11,7 +11,7 @@ use std::sync::Arc;
 use addax_api::kubernetes::csi_object_name;
 use addax_api::{Engine, Volume, VolumeAttachment};
 use addax_credentials::host_keys::KeySource;
-use addax_plan::observed::Observed;
+use addax_plan::model::observed::Observed;
 use addax_plan::related;
 use addax_proto::engine_v1 as pb;
 use tokio_util::task::AbortOnDropHandle;

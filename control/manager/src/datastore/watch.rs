@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{Datastore, Stored, with_kind};
 use crate::queue::delay;
-use addax_plan::action::Kind;
+use addax_plan::model::action::Kind;
 
 /// Starts every watch. Each says once through the channel that its first list is in.
 pub(crate) fn start(

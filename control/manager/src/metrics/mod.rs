@@ -12,7 +12,7 @@ mod serve;
 
 use std::time::Duration;
 
-use addax_plan::action::Kind;
+use addax_plan::model::action::Kind;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};

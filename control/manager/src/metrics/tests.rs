@@ -7,7 +7,7 @@ use std::sync::Arc;
 use addax_api::recurring_job::{JobPhase, JobRun, RecurringJobStatus, Task};
 use addax_api::volume::Robustness;
 use addax_api::{Node, NodeSpec, RecurringJob, RecurringJobSpec, Time, Volume, VolumeConfig, VolumeSpec, VolumeStatus};
-use addax_plan::observed::ThisNode;
+use addax_plan::model::observed::ThisNode;
 use jiff::Timestamp;
 use prometheus_client::encoding::text::encode;
 

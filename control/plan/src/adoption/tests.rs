@@ -6,9 +6,9 @@ use addax_api::volume::{CONDITION_RECOVERY_HOLD, LvolReference};
 use addax_api::{Snapshot, Time, condition};
 
 use super::*;
-use crate::action::{AgentCall, Recovery};
-use crate::build::{agent, at, node, observed, replica, setting, snapshot, volume};
-use crate::observed::{AgentReplica, Observed};
+use crate::model::action::{AgentCall, Recovery};
+use crate::model::observed::{AgentReplica, Observed};
+use crate::testing::builders::{agent, at, node, observed, replica, setting, snapshot, volume};
 
 const GIB: i64 = 1 << 30;
 const ALL: [&str; 3] = ["v-r-1", "v-r-2", "v-r-3"];
@@ -187,7 +187,7 @@ fn rule_22_deleting_a_volume_before_its_adoption_is_complete_deletes_no_data() {
         {
             let actions = crate::plan(&seen.clone().me(node), key, at(0));
             assert!(
-                crate::build::calls(&actions).iter().all(|call| matches!(call, AgentCall::PutDisk { .. })),
+                crate::testing::builders::calls(&actions).iter().all(|call| matches!(call, AgentCall::PutDisk { .. })),
                 "{actions:?}"
             );
             seen = seen.apply(&actions);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::build::{agent, at, engine, failure, node, observed, replica, snapshot, volume};
+use crate::testing::builders::{agent, at, engine, failure, node, observed, replica, snapshot, volume};
 
 /// Volume `v` with copies a, b, c on n1, n2, n3. `s1` is on all of them, `s2` on a and b, and `s3`, its child, on a alone.
 fn seen() -> Observed {

@@ -5,8 +5,8 @@
 use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY, DISK_NO_INFO, DiskStatus};
 use addax_api::{Condition, ConditionStatus, Node, condition};
 
-use crate::action::{Action, Severity};
-use crate::write;
+use crate::model::action::{Action, Severity};
+use crate::model::patch;
 
 /// The events between what was written and what is about to be.
 pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
@@ -22,7 +22,7 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
             ConditionStatus::True => (Severity::Normal, reasons.0, format!("{what} can be used again")),
             _ => (Severity::Warning, reasons.1, format!("{what}: {} ({})", after.message, after.reason)),
         };
-        events.push(write::event(old, severity, reason, message));
+        events.push(patch::event(old, severity, reason, message));
     };
     tell(ready(&before.conditions), ready(&after.conditions), "the node", ("NodeReady", "NodeNotReady"));
     for (disk, status) in &after.disk_status {
@@ -36,7 +36,7 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
     for (disk, status) in &after.disk_status {
         let was = low(before.disk_status.get(disk)).map(|found| found.reason);
         if let Some(now) = low(Some(status)).filter(|now| was.as_ref() != Some(&now.reason)) {
-            events.push(write::event(old, Severity::Warning, "DiskLowSpace", format!("disk {disk}: {}", now.message)));
+            events.push(patch::event(old, Severity::Warning, "DiskLowSpace", format!("disk {disk}: {}", now.message)));
         }
     }
     events
@@ -46,9 +46,9 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
 mod tests {
     use addax_api::node::FileSystemSpace;
 
-    use crate::action::Action;
-    use crate::build::{agent, at, node, observed};
+    use crate::model::action::Action;
     use crate::node::plan;
+    use crate::testing::builders::{agent, at, node, observed};
 
     const GIB: i64 = 1 << 30;
 

@@ -6,9 +6,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::schedule::{Due, Schedule, believed, due};
 use super::{begins_until, is_busy, is_open, run_of};
-use crate::action::{Action, Severity};
-use crate::observed::{Observed, Tabled};
-use crate::write;
+use crate::model::action::{Action, Severity};
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
 
 /// What is to be done for a recurring job now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -27,7 +27,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
             observed.volumes.iter().filter(|volume| is_open(old, volume)).take(old.spec.concurrency as usize);
         actions.extend(left_out.map(|volume| Action::Confirm { object: volume.reference() }));
     }
-    actions.extend(write::patches(old, &new));
+    actions.extend(patch::patches(old, &new));
     actions.append(&mut pass.more);
     actions
 }
@@ -80,7 +80,7 @@ impl Pass<'_> {
             Due::Nothing => {}
             Due::Run(at) if begun || self.is_busy() => {
                 // It waits for the run that is under way, as long as it may.
-                self.more.push(Action::RequeueAt(write::after(at, spec.starting_deadline_seconds + 1)));
+                self.more.push(Action::RequeueAt(patch::after(at, spec.starting_deadline_seconds + 1)));
                 return;
             }
             Due::Run(at) => {
@@ -90,7 +90,7 @@ impl Pass<'_> {
             Due::Missed(at) => {
                 status.handled_until = Some(Time(at));
                 let message = format!("the run of {at:.0} could not begin within {} s", spec.starting_deadline_seconds);
-                self.more.push(write::event(self.job, Severity::Warning, "RunMissed", message));
+                self.more.push(patch::event(self.job, Severity::Warning, "RunMissed", message));
             }
         }
         let mark = status.handled_until.as_ref().map_or(self.now, |time| time.0.max(self.now));
@@ -106,7 +106,7 @@ impl Pass<'_> {
         // One that has not begun is left out at the deadline; nobody else tells of that.
         if run_of(self.job, volume).is_none_or(|run| Some(run.run) != self.job.status.as_ref().map(|status| status.run))
         {
-            self.more.extend(begins_until(self.job).map(|until| Action::RequeueAt(write::after(until, 1))));
+            self.more.extend(begins_until(self.job).map(|until| Action::RequeueAt(patch::after(until, 1))));
         }
         true
     }

@@ -18,8 +18,7 @@
 //! in. So has one that has not begun within the job's deadline.
 
 mod job;
-mod retention;
-mod run;
+pub(crate) mod retention;
 pub mod schedule;
 
 use addax_api::recurring_job::{
@@ -29,15 +28,14 @@ use addax_api::volume::VolumeState;
 use addax_api::{ResourceExt, Volume};
 use jiff::Timestamp;
 
-use crate::action::{Key, Kind};
-use crate::observed::{Observed, Tabled};
-use crate::write;
+use crate::model::action::{Key, Kind};
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
 
 pub use job::plan;
-pub(crate) use run::step;
 
 /// How long a run may take on one volume, in seconds.
-const RUN_SECONDS: i64 = 300;
+pub(crate) const RUN_SECONDS: i64 = 300;
 
 /// Whether the job is for the volume.
 pub fn is_for(job: &RecurringJob, volume: &Volume) -> bool {
@@ -58,7 +56,7 @@ pub fn run_of<'a>(job: &RecurringJob, volume: &'a Volume) -> Option<&'a JobRun> 
 }
 
 /// Whether the volume still has to deal with the job's latest run, but for its deadline.
-fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
+pub(crate) fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
     let Some(status) = job.status.as_ref().filter(|status| status.run > 0) else { return false };
     match run_of(job, volume) {
         Some(run) if run.phase == JobPhase::Running => true,
@@ -75,9 +73,9 @@ fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
 }
 
 /// Until when the latest run may begin on a volume.
-fn begins_until(job: &RecurringJob) -> Option<Timestamp> {
+pub(crate) fn begins_until(job: &RecurringJob) -> Option<Timestamp> {
     let begun = job.status.as_ref()?.begun_at.as_ref()?.0;
-    Some(write::after(begun, job.spec.starting_deadline_seconds))
+    Some(patch::after(begun, job.spec.starting_deadline_seconds))
 }
 
 /// Whether the volume is not over with the latest run.
@@ -87,7 +85,7 @@ pub fn is_busy(job: &RecurringJob, volume: &Volume, now: Timestamp) -> bool {
 }
 
 /// Whether it is the volume's turn.
-fn may_begin(observed: &Observed, job: &RecurringJob, volume: &str, now: Timestamp) -> bool {
+pub(crate) fn may_begin(observed: &Observed, job: &RecurringJob, volume: &str, now: Timestamp) -> bool {
     let before = observed.volumes.iter().take_while(|other| other.name_any() != volume);
     let busy = before.filter(|other| is_busy(job, other, now));
     busy.take(job.spec.concurrency as usize).count() < job.spec.concurrency as usize

@@ -8,13 +8,13 @@ use addax_api::recurring_job::{LABEL_TAKEN_BY, RecurringJob, Task};
 use addax_api::{ResourceExt, Snapshot, SnapshotStatus};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::observed::{Observed, Tabled};
+use crate::model::observed::{Observed, Tabled};
+use crate::model::predicates::is_reverting_to;
 use crate::source;
-use crate::volume::is_reverting_to;
 
 /// The snapshots of the volume that are to go now, the oldest first. `own` is what the present run takes; `room_for`
 /// says how many more are to have room.
-pub(super) fn doomed<'a>(
+pub(crate) fn doomed<'a>(
     observed: &'a Observed,
     volume: &str,
     job: &RecurringJob,
@@ -70,7 +70,7 @@ fn beyond<'a>(
     gone
 }
 
-pub(super) fn taken_by(snapshot: &Snapshot) -> Option<&str> {
+pub(crate) fn taken_by(snapshot: &Snapshot) -> Option<&str> {
     snapshot.metadata.labels.as_ref()?.get(LABEL_TAKEN_BY).map(String::as_str)
 }
 

@@ -10,11 +10,12 @@ use jiff::SignedDuration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::action::{Action, Object, ObjectRef};
-use crate::build::{apply, at, node, observed, recurring_job, snapshot, volume};
-use crate::observed::NodeLease;
+use crate::model::action::{Action, Object, ObjectRef};
+use crate::model::observed::NodeLease;
 use crate::ownership::{Verdict, claim, verdict};
+use crate::testing::builders::{apply, at, node, observed, recurring_job, snapshot, volume};
 use crate::volume::Pass;
+use crate::volume::recurring_run::step;
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -259,7 +260,7 @@ fn doomed(seen: &Observed, job: &str, room_for: usize, second: i64) -> Vec<Strin
     retention::doomed(seen, "v", job, "", room_for, at(second)).iter().map(|snapshot| snapshot.name_any()).collect()
 }
 
-fn by(name: &str, version: u64, job: Option<&str>) -> impl crate::build::Part {
+fn by(name: &str, version: u64, job: Option<&str>) -> impl crate::testing::builders::Part {
     let label = job.map(|job| (LABEL_TAKEN_BY.to_owned(), job.to_owned()));
     let taken = move |status: &mut addax_api::SnapshotStatus| status.created_at = Some(Time(at(version as i64)));
     snapshot(name, "v").labels(label.into_iter().collect()).taken(version, &["r"]).status(taken)

@@ -7,7 +7,7 @@ use addax_api::{Node, Replica};
 
 use super::flaws::zone;
 use super::{Candidate, Refusal, Request, Scheduler};
-use crate::observed::Tabled;
+use crate::model::observed::Tabled;
 
 /// Whether any disk of the node comes into question.
 pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str, node: &Node) -> Result<(), Refusal> {

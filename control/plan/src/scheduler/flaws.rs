@@ -7,7 +7,7 @@ use addax_api::Node;
 
 use super::filter::percent;
 use super::{Place, Request};
-use crate::observed::Observed;
+use crate::model::observed::Observed;
 
 /// What is wrong with some places, the worst first; less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -23,7 +23,7 @@ use addax_api::{Replica, VolumeSpec};
 use jiff::Timestamp;
 
 use crate::health;
-use crate::observed::{Observed, Tabled};
+use crate::model::observed::{Observed, Tabled};
 
 pub use flaws::Flaws;
 pub(crate) use refusal::bytes;

@@ -4,7 +4,7 @@ use addax_api::Node;
 
 use super::flaws::Beside;
 use super::{Candidate, Place, Request, Scheduler};
-use crate::hash::hash;
+use crate::model::hash::hash;
 
 /// The best place, or none if there is no candidate.
 pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[(&Node, Candidate<'_>)]) -> Option<Place> {

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 
 use super::refusal::bytes;
 use super::*;
-use crate::build::{at, node, observed, replica, setting};
+use crate::testing::builders::{at, node, observed, replica, setting};
 use addax_api::node::DiskStatus;
 
 const GIB: i64 = 1 << 30;

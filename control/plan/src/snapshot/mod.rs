@@ -35,10 +35,11 @@ use addax_api::volume::VolumeState;
 use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Volume, condition};
 use jiff::Timestamp;
 
-use crate::action::{Action, Severity};
-use crate::observed::{Observed, Tabled};
-use crate::volume::is_reverting_to;
-use crate::{chain, health, source, write};
+use crate::model::action::{Action, Severity};
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
+use crate::model::predicates::is_reverting_to;
+use crate::{chain, health, source};
 
 pub(crate) use take::needs_engine;
 
@@ -62,7 +63,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     } else {
         pass.take(&mut new)
     };
-    let mut actions = write::patches(old, &new);
+    let mut actions = patch::patches(old, &new);
     actions.extend(events(old, &new));
     actions.extend(more);
     actions
@@ -131,12 +132,12 @@ impl<'a> Pass<'a> {
         let parent = self.parent(status);
         status.parent = parent;
         let taken_at = status.created_at.clone().map_or(self.now, |time| time.0);
-        let due = write::after(taken_at, TOLD_WITHIN_SECONDS);
+        let due = patch::after(taken_at, TOLD_WITHIN_SECONDS);
         let (uuid, now) = (status.uuid.clone(), self.now);
         status.replicas.retain(|name, holder| match self.observed.replicas.get(name) {
             Some(replica) => !is_missing(replica, &uuid, holder.seen, due <= now),
             // The object of a replica that the record names is recreated from its disk.
-            None => self.volume().is_some_and(|volume| crate::replica::record_names(volume, name)),
+            None => self.volume().is_some_and(|volume| crate::model::predicates::record_names(volume, name)),
         });
         // Those that missed it have it when they got it whole.
         for replica in self.observed.replicas.of_volume(self.volume_name()) {
@@ -216,16 +217,16 @@ impl<'a> Pass<'a> {
 
     /// Lets the object go once no replica has anything of it.
     fn delete(&self, new: &mut Snapshot) -> Vec<Action> {
-        if !write::is_held(&self.snapshot.metadata) {
+        if !patch::is_held(&self.snapshot.metadata) {
             return Vec::new();
         }
         // Without the volume there are no replicas, or they go with all that they have.
         let Some(volume) = self.volume() else {
-            write::release(&mut new.metadata);
+            patch::release(&mut new.metadata);
             return Vec::new();
         };
         let asked_at = self.snapshot.metadata.deletion_timestamp.clone().map_or(self.now, |time| time.0);
-        let due = write::after(asked_at, TOLD_WITHIN_SECONDS);
+        let due = patch::after(asked_at, TOLD_WITHIN_SECONDS);
         let left = self.left(due <= self.now);
         let status = new.status.get_or_insert_default();
         status.ready = false;
@@ -237,7 +238,7 @@ impl<'a> Pass<'a> {
         let unsure = (status.attempt.is_some() || copies) && due > self.now;
         if left.is_empty() && !unsure {
             condition::remove(&mut status.conditions, CONDITION_DELETION_BLOCKED);
-            write::release(&mut new.metadata);
+            patch::release(&mut new.metadata);
             return Vec::new();
         }
         let children = self.children(volume);
@@ -330,13 +331,13 @@ fn events(old: &Snapshot, new: &Snapshot) -> Vec<Action> {
     if after.is_taken() && !before.is_taken() {
         let replicas: Vec<&str> = after.replicas.keys().map(String::as_str).collect();
         let message = format!("snapshot of volume {} on {}", new.spec.volume, replicas.join(", "));
-        events.push(write::event(old, Severity::Normal, "Taken", message));
+        events.push(patch::event(old, Severity::Normal, "Taken", message));
     }
     if before.ready && !after.ready && !new.is_deleting() {
-        events.push(write::event(old, Severity::Warning, "Lost", "no replica has it any more".to_owned()));
+        events.push(patch::event(old, Severity::Warning, "Lost", "no replica has it any more".to_owned()));
     }
     if after.error != before.error && !after.error.is_empty() {
-        events.push(write::event(old, Severity::Warning, "Failed", after.error));
+        events.push(patch::event(old, Severity::Warning, "Failed", after.error));
     }
     events
 }

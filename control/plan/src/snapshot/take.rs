@@ -9,12 +9,13 @@ use addax_api::volume::{CONDITION_REBUILDING, Robustness, SnapshotTree, VolumeSt
 use addax_api::{Condition, InstanceState, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
 
 use super::{Pass, allocated, state_of};
-use crate::action::{Action, AgentCall, CallTarget};
-use crate::hash::uuid;
-use crate::observed::{AgentView, Tabled};
+use crate::model::action::{Action, AgentCall, CallTarget};
+use crate::model::hash::uuid;
+use crate::model::observed::{AgentView, Tabled};
+use crate::model::patch;
+use crate::model::predicates::attachment_obstacle;
 use crate::scheduler::Scheduler;
-use crate::volume::attachment_obstacle;
-use crate::{attachment, health, write};
+use crate::{attachment, health};
 
 /// Names of abandoned attempts that are kept.
 const ABANDONED_MAX: usize = 16;
@@ -57,7 +58,7 @@ impl<'a> Pass<'a> {
             self.not_ready(new, &wait(REASON_NO_VOLUME, message));
             return Vec::new();
         };
-        write::hold(&mut new.metadata);
+        patch::hold(&mut new.metadata);
         match new.status.get_or_insert_default().attempt.clone() {
             Some(attempt) => self.go_on(new, volume, &attempt),
             None => self.begin(new, volume),
@@ -107,7 +108,7 @@ impl<'a> Pass<'a> {
         let in_sync = &self.observed.config_of(self.volume_name())?.in_sync;
         let mut replicas = in_sync.iter().filter_map(|name| self.observed.replicas.get(name));
         match replicas.any(|replica| scheduler.snapshot(replica).is_err()) {
-            true => Some(write::after(self.now, SPACE_CHECK_SECONDS)),
+            true => Some(patch::after(self.now, SPACE_CHECK_SECONDS)),
             false => status.retry_at.as_ref().map(|time| time.0).filter(|due| *due > self.now),
         }
     }
@@ -199,7 +200,7 @@ impl<'a> Pass<'a> {
         status.attempt = None;
         status.abandoned.push(attempt.uuid.clone());
         status.error = why.to_owned();
-        let due = write::after(self.now, pause_seconds(status.attempts));
+        let due = patch::after(self.now, pause_seconds(status.attempts));
         status.retry_at = Some(Time(due));
         self.not_ready(new, &wait(REASON_FAILED, format!("{why}; it is tried again")));
         vec![Action::RequeueAt(due)]

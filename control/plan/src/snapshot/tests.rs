@@ -1,7 +1,7 @@
 use super::*;
-use crate::action::{AgentCall, CallTarget};
-use crate::build::{agent, at, calls, failure, node, observed, replica, setting, snapshot, volume};
-use crate::observed::AgentView;
+use crate::model::action::{AgentCall, CallTarget};
+use crate::model::observed::AgentView;
+use crate::testing::builders::{agent, at, calls, failure, node, observed, replica, setting, snapshot, volume};
 use addax_api::snapshot::{Attempt, REASON_FAILED, REASON_LIMIT_REACHED, REASON_NOT_ATTACHED, REASON_WAITING};
 use addax_api::volume::ConsistencyReason;
 use proptest::prelude::*;

@@ -1,6 +1,6 @@
 use super::*;
-use crate::action::{Action, AgentCall, Object};
-use crate::build::{agent, at, attachment, calls, node, observed, replica, snapshot, volume};
+use crate::model::action::{Action, AgentCall, Object};
+use crate::testing::builders::{agent, at, attachment, calls, node, observed, replica, snapshot, volume};
 use addax_api::replica::CONDITION_DELETION_BLOCKED;
 use addax_api::snapshot::CONDITION_DELETION_BLOCKED as SNAPSHOT_BLOCKED;
 use addax_api::volume::{CONDITION_SCHEDULED, VolumeState};
@@ -136,7 +136,7 @@ fn of_copies_that_were_made_twice_one_of_each_node_is_kept() {
 }
 
 /// A copy of another volume that rests on the snapshot of a.
-fn grown(name: &str, volume: &str) -> crate::build::ReplicaBuilder {
+fn grown(name: &str, volume: &str) -> crate::testing::builders::ReplicaBuilder {
     replica(name, volume).on("n1", "d").sources(&[("a", UUID)]).running()
 }
 

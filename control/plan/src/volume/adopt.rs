@@ -24,12 +24,15 @@ use addax_api::{
     DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaSpec, ResourceExt, Snapshot, Time, condition, name,
 };
 
-use super::{Pass, recovery, state_of};
-use crate::action::{Action, Object};
+use super::{Pass, recovery};
 use crate::adoption::{FoundReplica, FoundVolume, Role};
-use crate::observed::Tabled;
-use crate::replica::record_names;
-use crate::{description, hash, write};
+use crate::description;
+use crate::model::action::{Action, Object};
+use crate::model::observed::Tabled;
+use crate::model::predicates::is_purging;
+use crate::model::predicates::record_names;
+use crate::model::predicates::state_of;
+use crate::model::{hash, patch};
 
 /// How far a forced record's epoch is above all that were found: an engine of the lost record may have raised it unseen.
 const FORCED_EPOCH_MARGIN: u64 = 1 << 16;
@@ -38,14 +41,14 @@ const FORCED_EPOCH_MARGIN: u64 = 1 << 16;
 pub(super) fn reclaim(pass: &mut Pass<'_>) {
     let (observed, volume) = (pass.observed, pass.old);
     let status = volume.status.as_ref();
-    let is_kept = |name: &str| status.is_some_and(|s| s.is_discarded(name) && !recovery::is_purging(s, name));
+    let is_kept = |name: &str| status.is_some_and(|s| s.is_discarded(name) && !is_purging(s, name));
     let named = observed.orphans.of_volume(pass.name).filter(|orphan| {
         let name = orphan.name_any();
         (record_names(volume, &name) || is_kept(&name)) && observed.nodes.get(&orphan.spec.node_id).is_some()
     });
     FoundVolume::of(named, pass.name, "").replicas.iter().for_each(|replica| create_replica(pass, replica));
     // A record from a backup does not name the replicas that were created since, and its recovery has to read them.
-    if let Some(config) = pass.config().cloned().filter(|_| super::held(volume).is_some()) {
+    if let Some(config) = pass.config().cloned().filter(|_| crate::model::predicates::held(volume).is_some()) {
         let is_newer = |replica: &&FoundReplica<'_>| {
             let described = &replica.description;
             let is_ahead = |record: &RecordSummary| {
@@ -82,7 +85,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         (Err(Stop::Waiting(why)), _) => ("Adopting", why),
     };
     if let Some(request) = request {
-        pass.actions.push(Action::RequeueAt(write::after(request.not_after.0, 1)));
+        pass.actions.push(Action::RequeueAt(patch::after(request.not_after.0, 1)));
     }
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
     pass.set_condition(CONDITION_INITIALISED, false, reason, &message);
@@ -268,7 +271,7 @@ fn restore_status(
             is_confirmed &= status.replicas.entry((*holder).to_owned()).or_default().seen || listed.is_none();
         }
     }
-    pass.actions.extend(write::patches(old, &new));
+    pass.actions.extend(patch::patches(old, &new));
     is_confirmed && new == *old
 }
 

@@ -21,10 +21,14 @@ use addax_api::{
 };
 use jiff::Timestamp;
 
-use super::{Pass, hosts, members, process, report, revert, state_of};
-use crate::action::{Action, Object};
-use crate::observed::Tabled;
-use crate::{health, replenish, write};
+use super::replenish;
+use super::{Pass, hosts, members, process, report, revert};
+use crate::health;
+use crate::model::action::{Action, Object};
+use crate::model::observed::Tabled;
+use crate::model::patch;
+use crate::model::predicates::state_of;
+use crate::model::predicates::wants_own_process;
 
 /// How long an engine's start waits for replicas that may still come, in seconds.
 const REPLICAS_GRACE_SECONDS: i64 = 10;
@@ -82,7 +86,7 @@ fn engine_error(engine: &Engine) -> String {
 
 /// Sets the condition `EngineReady` of an engine that should be running.
 fn report_engine(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine, state: InstanceState) {
-    let due = write::after(pass.since(CONDITION_ENGINE_READY), OPEN_WITHIN_SECONDS);
+    let due = patch::after(pass.since(CONDITION_ENGINE_READY), OPEN_WITHIN_SECONDS);
     let (reason, message) = match state {
         InstanceState::Running => {
             condition::remove(&mut pass.status().conditions, CONDITION_ENGINE_READY);
@@ -184,7 +188,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,
         encrypted_legs: pass.settings.replica_traffic_encryption,
-        isolated: process::wants_own_process(pass.old, &pass.settings),
+        isolated: wants_own_process(pass.old, &pass.settings),
         image: pass.new.spec.engine_image.clone(),
     };
     let engine_name = name::engine_name(pass.name);
@@ -214,7 +218,7 @@ fn replicas_ready(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
         _ => format!("waiting for replica {} to start", awaited.join(", ")),
     };
     pass.set_condition(CONDITION_REPLICAS_READY, false, "Waiting", &message);
-    let due = write::after(pass.since(CONDITION_REPLICAS_READY), REPLICAS_GRACE_SECONDS);
+    let due = patch::after(pass.since(CONDITION_REPLICAS_READY), REPLICAS_GRACE_SECONDS);
     if running > 0 && due > pass.now {
         pass.actions.push(Action::RequeueAt(due));
     }
@@ -301,9 +305,9 @@ pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replic
 /// When every disk has had a health check since the deletion of a sound replica was requested. Until then the replica does not
 /// leave the data to a single other one, whose disk may have failed unnoticed just before.
 pub(super) fn last_disk_checked_at(pass: &Pass<'_>, replica: &Replica) -> Option<Timestamp> {
-    let is_sound = pass.is_healthy(replica) && !crate::evict::is_evicting(pass.observed, replica);
+    let is_sound = pass.is_healthy(replica) && !crate::volume::evict::is_evicting(pass.observed, replica);
     let requested = replica.metadata.deletion_timestamp.as_ref().filter(|_| is_sound)?;
-    Some(write::after(requested.0, DISK_CHECK_SECONDS))
+    Some(patch::after(requested.0, DISK_CHECK_SECONDS))
 }
 
 fn recorded_addresses(pass: &Pass<'_>, config: &VolumeConfig) -> BTreeMap<String, ReplicaAddress> {

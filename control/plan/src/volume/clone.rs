@@ -11,7 +11,8 @@ use addax_api::volume::{CONDITION_INITIALISED, CONDITION_SCHEDULED};
 
 use super::Pass;
 use super::create::{initialise, is_fresh};
-use crate::{replenish, source};
+use super::replenish;
+use crate::source;
 
 /// Goes on towards the record. `doomed` copies cannot be made where they are, `good` ones are there or on their way.
 pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>) {

@@ -12,11 +12,14 @@ use addax_api::{InstanceState, Replica, ResourceExt, condition};
 
 use jiff::Timestamp;
 
-use super::{Pass, clone, state_of};
-use crate::action::Action;
-use crate::observed::Tabled;
+use super::replenish;
+use super::{Pass, clone};
+use crate::model::action::Action;
+use crate::model::observed::Tabled;
+use crate::model::patch;
+use crate::model::predicates::state_of;
 use crate::scheduler::Place;
-use crate::{health, replenish, source, write};
+use crate::{health, source};
 
 /// How long a new replica may be broken before another place is looked for, in seconds.
 const GIVE_UP_AFTER_SECONDS: i64 = 60;
@@ -133,7 +136,7 @@ fn is_made_by(pass: &Pass<'_>, replica: &Replica) -> bool {
 pub(crate) fn give_up_at(replica: &Replica) -> Option<Timestamp> {
     let status = replica.status.as_ref().filter(|status| status.current_state == InstanceState::Error)?;
     let ready = condition::get(&status.conditions, CONDITION_INSTANCE_READY)?;
-    Some(write::after(ready.last_transition_time.0, if has_no_space(replica) { 0 } else { GIVE_UP_AFTER_SECONDS }))
+    Some(patch::after(ready.last_transition_time.0, if has_no_space(replica) { 0 } else { GIVE_UP_AFTER_SECONDS }))
 }
 
 /// Whether the agent rejected the replica because its disk has too little unreserved space.

@@ -8,9 +8,9 @@ use addax_api::volume::{CONDITION_DELETION_BLOCKED, VolumeState};
 use addax_api::{ResourceExt, condition, replica};
 
 use super::Pass;
-use crate::action::Action;
-use crate::observed::Tabled;
-use crate::write;
+use crate::model::action::Action;
+use crate::model::observed::Tabled;
+use crate::model::patch;
 
 /// Goes on with the deletion. False while the volume must go on living.
 pub(super) fn step(pass: &mut Pass<'_>) -> bool {
@@ -52,7 +52,7 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
         let message = format!("waiting for {snapshots} snapshots to be removed");
         pass.set_condition(CONDITION_DELETION_BLOCKED, true, "RemovingSnapshots", &message);
     } else if left.is_empty() {
-        write::release(&mut pass.new.metadata);
+        patch::release(&mut pass.new.metadata);
     } else {
         let why = pass.observed.replicas.of_volume(pass.name).find_map(|left| {
             let blocked = condition::get(&left.status.as_ref()?.conditions, replica::CONDITION_DELETION_BLOCKED)?;
@@ -74,6 +74,6 @@ fn blocked(pass: &Pass<'_>) -> Option<String> {
         let remedy = crate::attachment::release(pass.name, name, ticket);
         return Some(format!("the volume is attached to node {node} for ticket {name}; to detach it first, {remedy}"));
     }
-    let why = super::attachment_obstacle(pass.old).map(|why| format!(": {why}")).unwrap_or_default();
+    let why = crate::model::predicates::attachment_obstacle(pass.old).map(|why| format!(": {why}")).unwrap_or_default();
     (!node.is_empty() || pass.engine.is_some()).then(|| format!("the volume is being detached{why}"))
 }

@@ -6,8 +6,8 @@ use addax_api::volume::{
 use addax_api::{Condition, ConditionStatus, Replica, VolumeStatus, condition};
 
 use super::{Pass, integrity, revert};
-use crate::action::{Action, Severity};
-use crate::write;
+use crate::model::action::{Action, Severity};
+use crate::model::patch;
 
 /// The events of a pass that tell of the volume itself.
 pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
@@ -16,7 +16,7 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
         return events;
     };
     let mut tell = |severity, reason: &str, message: String| {
-        events.push(write::event(pass.old, severity, reason, message));
+        events.push(patch::event(pass.old, severity, reason, message));
     };
     if before.state != after.state {
         let place = match after.current_node_id.as_str() {
@@ -71,7 +71,7 @@ fn hold(status: &VolumeStatus) -> Option<&Condition> {
 /// would see no change any more.
 pub(super) fn of_replica(pass: &Pass<'_>, name: &str, old: &Replica, draft: &Replica) -> Option<Action> {
     let tell = |severity, reason, what: &str| {
-        write::event(pass.old, severity, reason, format!("copy {name} on node {} {what}", draft.spec.node_id))
+        patch::event(pass.old, severity, reason, format!("copy {name} on node {} {what}", draft.spec.node_id))
     };
     if old.spec.failed_at.is_none() && draft.spec.failed_at.is_some() {
         let why = draft.spec.last_failure.as_ref().map_or("", |cause| &cause.message);

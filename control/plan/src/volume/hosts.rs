@@ -12,8 +12,8 @@ use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint};
 use addax_api::volume_attachment::Ticket;
 use addax_api::{Engine, condition};
 
+use super::balance;
 use super::{Pass, revert};
-use crate::balance;
 
 /// The tickets that request the volume on that node.
 pub(super) fn tickets<'a>(pass: &Pass<'a>, node: &str) -> impl Iterator<Item = &'a Ticket> {

@@ -13,9 +13,11 @@ use addax_api::replica::ReplicaFailure;
 use addax_api::volume::VolumeConfig;
 use addax_api::{InstanceState, Replica, Time};
 
-use super::{Pass, create, state_of};
-use crate::action::Action;
-use crate::{health, replenish};
+use super::replenish;
+use super::{Pass, create};
+use crate::health;
+use crate::model::action::Action;
+use crate::model::predicates::state_of;
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let serving = serving(pass);

@@ -28,16 +28,22 @@
 
 mod adopt;
 mod attach;
+mod balance;
 mod clone;
 mod create;
 mod delete;
 mod events;
+pub(crate) mod evict;
 mod expand;
 mod hosts;
 mod integrity;
+pub(crate) mod maintenance;
 mod members;
 mod process;
+mod rebuild_failures;
 mod recovery;
+pub(crate) mod recurring_run;
+pub(crate) mod replenish;
 mod report;
 mod revert;
 mod trim;
@@ -48,26 +54,22 @@ use addax_api::engine::{Mode, ReplicaMode};
 use addax_api::setting::Settings;
 use addax_api::volume::{CONDITION_INITIALISED, CONDITION_SCHEDULED, VolumeConfig, VolumeState};
 use addax_api::{
-    Engine, InstanceState, LABEL_VOLUME, NAMESPACE, ObjectMeta, Replica, ResourceExt, Volume, VolumeAttachment,
-    VolumeAttachmentSpec, VolumeStatus, condition,
+    Engine, LABEL_VOLUME, NAMESPACE, ObjectMeta, Replica, ResourceExt, Volume, VolumeAttachment, VolumeAttachmentSpec,
+    VolumeStatus, condition,
 };
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use crate::action::{Action, Object};
 use crate::health::{self, Fault};
-use crate::observed::{Observed, Tabled};
+use crate::model::action::{Action, Object};
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch;
 use crate::scheduler::MAKE_SPACE;
-use crate::{balance, maintenance, rebuild_failures, recurring, replenish, write};
 
 pub(crate) use attach::{address_of, can_leave};
 pub(crate) use create::give_up_at;
 pub(crate) use expand::needs_engine as expansion_needs_engine;
 pub(crate) use members::serving;
-pub(crate) use process::wants_own_process;
-pub(crate) use recovery::{held, is_purging};
-pub use report::{attachment_obstacle, removal_obstacle};
-pub(crate) use revert::is_reverting_to;
 
 /// What is to be done for a volume now.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -76,7 +78,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     };
     let mut pass = Pass::new(observed, name, volume, now);
     pass.run();
-    recurring::step(&mut pass);
+    recurring_run::step(&mut pass);
     pass.finish()
 }
 
@@ -123,7 +125,7 @@ impl<'a> Pass<'a> {
             return;
         }
         if !self.old.is_deleting() {
-            write::hold(&mut self.new.metadata);
+            patch::hold(&mut self.new.metadata);
             self.attachment();
             self.status().kubernetes = self.observed.kubernetes.workload(self.old);
         }
@@ -168,14 +170,14 @@ impl<'a> Pass<'a> {
         let mut actions = Vec::new();
         for (name, draft) in &self.replicas {
             if let Some(old) = self.observed.replicas.get(name) {
-                actions.extend(write::patches(old, draft));
+                actions.extend(patch::patches(old, draft));
                 actions.extend(events::of_replica(&self, name, old, draft));
             }
         }
         if let (Some(old), Some(draft)) = (self.engine, &self.engine_new) {
-            actions.extend(write::patches(old, draft));
+            actions.extend(patch::patches(old, draft));
         }
-        actions.extend(write::patches(self.old, &self.new));
+        actions.extend(patch::patches(self.old, &self.new));
         actions.append(&mut self.actions);
         actions.extend(events::of(&self));
         actions
@@ -288,7 +290,7 @@ impl<'a> Pass<'a> {
             ..ObjectMeta::default()
         };
         if held {
-            write::hold(&mut meta);
+            patch::hold(&mut meta);
         }
         meta
     }
@@ -303,11 +305,6 @@ impl<'a> Pass<'a> {
     pub(crate) fn is_node_up(&self, node: &str) -> bool {
         self.observed.nodes.get(node).is_some() && self.observed.is_alive(node, self.now)
     }
-}
-
-/// What is known of a replica.
-pub(crate) fn state_of(replica: &Replica) -> InstanceState {
-    replica.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state)
 }
 
 #[cfg(test)]

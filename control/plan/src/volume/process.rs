@@ -3,20 +3,14 @@
 //! *Rules.* A process of its own has a port of its own, which hosts have to be told: whether there is one is decided when the
 //! volume is attached. Its image changes while it serves. An engine is given only an image that its node has.
 
-use addax_api::placement::Isolation;
-use addax_api::setting::Settings;
+use addax_api::condition;
 use addax_api::volume::CONDITION_ENGINE_CURRENT;
-use addax_api::{Volume, condition};
 
 use super::Pass;
-use crate::action::Action;
-use crate::{engine_image, write};
-
-/// Whether the volume's next engine gets a process of its own.
-pub(crate) fn wants_own_process(volume: &Volume, settings: &Settings) -> bool {
-    !volume.spec.engine_image.is_empty()
-        || volume.spec.isolation.unwrap_or(settings.engine_isolation) == Isolation::Volume
-}
+use crate::engine_image;
+use crate::model::action::Action;
+use crate::model::patch;
+use crate::model::predicates::wants_own_process;
 
 /// Why the node where the volume is wanted cannot run its image.
 pub(super) fn lacks_image(pass: &Pass<'_>) -> Option<String> {
@@ -36,7 +30,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
 /// Gives the engine the image; says what is not as wanted.
 fn change(pass: &mut Pass<'_>) -> Option<(&'static str, String)> {
     if let Some(why) = lacks_image(pass) {
-        pass.actions.push(Action::RequeueAt(write::after(pass.now, 2)));
+        pass.actions.push(Action::RequeueAt(patch::after(pass.now, 2)));
         return Some(("NoImage", format!("{why}; `addax engine-image ls` lists the images")));
     }
     let (image, engine) = (&pass.old.spec.engine_image, pass.engine_new.as_mut()?);

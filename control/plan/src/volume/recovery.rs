@@ -21,14 +21,14 @@
 use addax_api::recovery::{self as api, RecoveryAccount, RecoveryAction, RecoveryOutcome, RecoveryRequest};
 use addax_api::volume::{
     CONDITION_ENGINE_READY, CONDITION_INITIALISED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, Robustness,
-    VolumeState, VolumeStatus,
+    VolumeState,
 };
-use addax_api::{Replica, ReplicaAddress, Time, Volume, condition};
+use addax_api::{Replica, ReplicaAddress, Time, condition};
 
 use super::{Pass, attach};
-use crate::action::{Action, AgentCall, CallTarget, Recovery, Severity};
-use crate::observed::{CallFailure, Tabled};
-use crate::write;
+use crate::model::action::{Action, AgentCall, CallTarget, Recovery, Severity};
+use crate::model::observed::{CallFailure, Tabled};
+use crate::model::patch;
 
 /// How long to wait for the agent of this node before looking again, in seconds.
 const LOOK_AGAIN_SECONDS: i64 = 1;
@@ -56,13 +56,6 @@ enum Verdict {
     Refuse(String),
     Wait,
     Ask(Recovery),
-}
-
-/// Why the volume is held, for others who have to wait for it.
-pub(crate) fn held(volume: &Volume) -> Option<&str> {
-    let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
-    let hold = condition::get(conditions, CONDITION_RECOVERY_HOLD)?;
-    condition::is_true(conditions, CONDITION_RECOVERY_HOLD).then_some(hold.message.as_str())
 }
 
 /// See the module.
@@ -195,7 +188,7 @@ pub(super) fn ask(pass: &mut Pass<'_>, recovery: Recovery) {
 }
 
 pub(super) fn look_again(pass: &mut Pass<'_>) {
-    let due = write::after(pass.now, LOOK_AGAIN_SECONDS);
+    let due = patch::after(pass.now, LOOK_AGAIN_SECONDS);
     pass.actions.push(Action::RequeueAt(due));
 }
 
@@ -245,7 +238,7 @@ pub(super) fn tell(pass: &mut Pass<'_>) {
         };
         let message =
             format!("{} ({}, asked for by {})", account.message, account.action.as_str(), account.requested_by);
-        events.push(write::event(volume, severity, reason, message));
+        events.push(patch::event(volume, severity, reason, message));
     }
     pass.actions.append(&mut events);
 }
@@ -283,11 +276,6 @@ fn purge(pass: &mut Pass<'_>) {
             Some(true) => {}
         }
     }
-}
-
-/// Whether an operator has asked for the removal of a copy that was set aside.
-pub(crate) fn is_purging(status: &VolumeStatus, replica: &str) -> bool {
-    status.discarded.iter().any(|discarded| discarded.replica == replica && discarded.purging)
 }
 
 // --- the hold ---

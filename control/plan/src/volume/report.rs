@@ -6,17 +6,19 @@
 
 use addax_api::setting::{CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT, REPLICA_REPLENISHMENT_WAIT_INTERVAL};
 use addax_api::volume::{
-    CONDITION_ACCESSIBLE, CONDITION_DELETION_BLOCKED, CONDITION_ENGINE_CURRENT, CONDITION_ENGINE_READY,
-    CONDITION_INITIALISED, CONDITION_LOCAL, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT,
-    CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, Robustness, VolumeConfig, VolumeState,
+    CONDITION_DELETION_BLOCKED, CONDITION_REBUILDING, CONDITION_REDUNDANT, CONDITION_REMOVAL_PENDING,
+    CONDITION_SCHEDULED, Robustness, VolumeConfig,
 };
-use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, Volume, condition};
+use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition};
 
 use super::{Pass, attach, serving};
+use super::{evict, maintenance, replenish};
 use crate::health::{self, Cause, named};
-use crate::observed::Tabled;
+use crate::loss;
+use crate::model::observed::Tabled;
+use crate::model::patch;
+use crate::model::predicates::attachment_obstacle;
 use crate::scheduler::bytes;
-use crate::{evict, loss, maintenance, replenish, write};
 
 /// Sets robustness, the condition `Redundant` and the used space.
 pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
@@ -181,7 +183,7 @@ fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
         evict::is_leaving(pass.observed, replica) && (config.names(name) || !replica.is_deleting())
     };
     let pending = || pass.replicas.iter().filter(is_pending).map(|(name, _)| name.clone());
-    let names = write::some(pending())?;
+    let names = patch::some(pending())?;
     if let Some(name) = pending().find(|name| pass.is_discarded(name)) {
         let command = format!("addax volume purge-discarded {} --replica {name}", pass.name);
         return Some(("Quarantined", format!("replica {name} is quarantined; `{command}` removes it")));
@@ -205,30 +207,4 @@ fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
         }
         None => ("Removing", format!("replica {names} is being removed")),
     })
-}
-
-/// Why the volume cannot be attached or detached yet, according to its conditions.
-pub fn attachment_obstacle(volume: &Volume) -> Option<&str> {
-    let is_creating = volume.status.as_ref()?.state == VolumeState::Creating;
-    let is_strict = volume.spec.data_locality == addax_api::placement::DataLocality::StrictLocal;
-    let types = [
-        is_creating.then_some(CONDITION_SCHEDULED),
-        Some(CONDITION_INITIALISED),
-        Some(CONDITION_REPLICAS_READY),
-        Some(CONDITION_ENGINE_READY),
-        Some(CONDITION_ACCESSIBLE),
-        is_strict.then_some(CONDITION_LOCAL),
-        Some(CONDITION_ENGINE_CURRENT),
-    ];
-    let conditions = &volume.status.as_ref()?.conditions;
-    let mut failing = types.into_iter().filter_map(|type_| condition::get(conditions, type_?));
-    let failing = failing.find(|found| found.status == ConditionStatus::False && !found.message.is_empty());
-    super::held(volume).or(failing.map(|found| found.message.as_str()))
-}
-
-/// Why a replica that has to leave the volume is still part of it, according to the volume's conditions.
-pub fn removal_obstacle(volume: &Volume) -> Option<&str> {
-    let conditions = &volume.status.as_ref()?.conditions;
-    let found = [CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING].map(|type_| condition::get(conditions, type_));
-    found.into_iter().flatten().next().map(|found| found.message.as_str()).or_else(|| attachment_obstacle(volume))
 }

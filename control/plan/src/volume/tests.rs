@@ -1,10 +1,10 @@
-use addax_api::Time;
 use addax_api::engine::Mode;
 use addax_api::volume::{CONDITION_DELETION_BLOCKED, Robustness};
 use addax_api::volume_attachment::TicketType;
+use addax_api::{InstanceState, Time};
 
 use super::*;
-use crate::build::{agent, at, attachment, engine, node, observed, replica, setting, volume};
+use crate::testing::builders::{agent, at, attachment, engine, node, observed, replica, setting, volume};
 
 const GIB: i64 = 1 << 30;
 
@@ -82,7 +82,7 @@ fn a_new_volume_gets_its_attachment_and_all_its_replicas_at_once() {
     let mut places: Vec<&str> = replicas.iter().map(|replica| replica.spec.node_id.as_str()).collect();
     places.sort_unstable();
     assert_eq!(places, ["n1", "n2", "n3"]);
-    assert!(replicas.iter().all(|replica| write::is_held(&replica.metadata)));
+    assert!(replicas.iter().all(|replica| patch::is_held(&replica.metadata)));
     assert!(after.attachments.get("v").is_some());
     assert_eq!(status(&after).state, VolumeState::Creating);
     let (actions, after) = step(after, 1);
@@ -120,7 +120,7 @@ fn a_pass_that_ended_half_way_makes_only_what_is_missing_under_other_names() {
 
 struct Raw(Volume);
 
-impl crate::build::Part for Raw {
+impl crate::testing::builders::Part for Raw {
     fn put(self, observed: &mut Observed) {
         observed.volumes.put(std::sync::Arc::new(self.0));
     }

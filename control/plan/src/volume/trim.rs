@@ -5,8 +5,8 @@
 use addax_api::volume::{TrimStatus, VolumeState};
 
 use super::Pass;
-use crate::action::{Action, AgentCall};
-use crate::write;
+use crate::model::action::{Action, AgentCall};
+use crate::model::patch;
 
 /// Answers `spec.trim`.
 pub(super) fn step(pass: &mut Pass<'_>) {
@@ -19,7 +19,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         let Some((agent, engine)) =
             pass.observed.agent(node).and_then(|agent| Some((agent, agent.engines.get(pass.name)?)))
         else {
-            return pass.actions.push(Action::RequeueAt(write::after(pass.now, 5)));
+            return pass.actions.push(Action::RequeueAt(patch::after(pass.now, 5)));
         };
         match &engine.trim {
             Some(trim) if !trim.is_over => return,

@@ -8,9 +8,12 @@
 //!
 //! *Invariants.* Every device of a tether has the same UUID and block size. One is let go only when all its I/O has completed.
 
+pub mod nbd;
 mod port;
 #[cfg(test)]
 mod tests;
+pub mod ublk;
+pub mod vhost;
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};

@@ -1,41 +1,93 @@
-//! NVMe/TCP initiator: namespaces of other targets as block devices (`bdev_nvme`).
+//! The NVMe/TCP initiator proper, apart from devices and RPC.
 //!
-//! | Module | Job | Core |
-//! |---|---|---|
-//! | [`host`] | the initiator proper: connections, controllers, queues | any |
-//! | [`ctrl`], [`scan`] | an attached controller, its sessions and its namespaces | control |
-//! | [`queue`], [`task`] | its I/O queue on a core, and the I/O on it | data |
-//! | [`router`], [`policy`], `multipath` | several paths to one namespace: who takes an I/O, and the methods for that | both |
-//! | [`device`], [`shared`] | the block device; what all cores know of a controller | both |
-//! | [`options`], [`rpc`], `keys` | options, `bdev_nvme_*` methods, saved configuration | control |
+//! It needs only a [`Core`](crate::reactor::Core), a [`Net`](crate::reactor::net::Net) and parameters, so that a load
+//! generator uses the very code that a volume uses.
 //!
-//! *Invariants.* I/O of a session that was lost is either replayed on the next, after the old connection was closed, or
-//! completed with a path error, as the attach decided; never both, and never is it forgotten. Every command has a
-//! deadline.
+//! | Module | Job |
+//! |---|---|
+//! | [`qpair`] | one connection as a state machine without I/O: commands in, bytes out; bytes in, completions out |
+//! | [`slots`], [`data`] | command identifiers; the data of a command as a range over buffers |
+//! | [`connection`] | socket and queue pair on a core: sends, receives, deadlines, awaitable commands |
+//! | [`controller`] | an association: admin queue, bring-up, keep-alive, events, I/O queues |
+//! | `admin`, `auth` | admin commands one by one; TLS and DH-HMAC-CHAP |
+//! | [`identify`] | what a controller says of itself and of its namespaces |
 //!
-//! *When things fail.* See [`ctrl`] for lost controllers and [`host::connection`] for broken connections.
+//! *Invariants.* Every command has a deadline, but for event requests. A session never outlives its connection: what is
+//! to be done again is done on a new one, after the old socket was closed.
+//!
+//! *When things fail.* [`HostError`] says what was tried and what came of it.
 
-pub mod ctrl;
-pub mod device;
-pub mod host;
-mod keys;
-mod multipath;
-pub mod options;
-pub mod policy;
-pub mod queue;
-pub mod router;
-pub mod rpc;
-pub mod scan;
-pub mod shared;
-pub mod task;
+mod admin;
+mod auth;
+pub mod connection;
+pub mod controller;
+pub mod data;
+pub mod identify;
+pub mod qpair;
+pub mod slots;
 #[cfg(test)]
 mod tests;
 
-use crate::rpc::Methods;
+use nvme_wire::Status;
+use nvme_wire::fabrics::ConnectError;
 
-/// Adds this module's methods.
-pub fn register(methods: &mut Methods) {
-    rpc::register(methods);
-    multipath::register(methods);
-    keys::register(methods);
+pub use connection::{Conn, Owner};
+pub use controller::{Controller, ControllerEvents, ControllerParams, QueueSpec, open_queue};
+pub use data::Data;
+pub use identify::{NamespaceInfo, NsLimits};
+pub use qpair::{Command, Fault, Params, Qpair};
+
+/// Why a connection has ended.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Loss {
+    /// The protocol was broken, by the peer or, if it says so, by us.
+    #[error(transparent)]
+    Protocol(#[from] Fault),
+    #[error("the peer has closed the connection")]
+    PeerClosed,
+    #[error("socket: {0}")]
+    Socket(String),
+    #[error("a command was not answered in time")]
+    Deadline,
+    #[error("this end has closed the connection")]
+    Closed,
+}
+
+/// Why something asked of a controller did not come about.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HostError {
+    #[error("connect to {address}: {source_text}")]
+    Socket { address: String, source_text: String },
+    #[error("{what}: the connection was lost: {loss}")]
+    Lost { what: &'static str, loss: Loss },
+    #[error("{what}: no answer within the deadline")]
+    Deadline { what: &'static str },
+    #[error("the controller refuses the host or its parameters: {status}{}", refused_field(*.status, *.dw0))]
+    Refused { status: Status, dw0: u32 },
+    #[error("TLS handshake: {reason}")]
+    Handshake { reason: String, is_denied: bool },
+    #[error("authentication: {0}")]
+    Authentication(#[from] nvme_auth::Failure),
+    #[error("{what}: {status}")]
+    Command { what: &'static str, status: Status },
+    #[error("{what}: more commands than the queue takes")]
+    QueueFull { what: &'static str },
+    #[error("{field} {value}: {allowed}")]
+    Invalid { field: &'static str, value: String, allowed: &'static str },
+}
+
+fn refused_field(status: Status, dw0: u32) -> String {
+    if status.is(Status::CONNECT_INVALID_PARAMETERS) {
+        return format!(" ({})", ConnectError::from_dw0(dw0));
+    }
+    String::new()
+}
+
+impl HostError {
+    /// Whether the other side does not want this host (it was fenced, or never allowed).
+    #[must_use]
+    pub fn is_refused_host(&self) -> bool {
+        matches!(self, Self::Handshake { is_denied: true, .. })
+            || matches!(self, Self::Refused { status, .. } if status.is(Status::CONNECT_INVALID_HOST))
+    }
 }

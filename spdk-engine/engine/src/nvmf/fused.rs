@@ -1,6 +1,6 @@
 //! Compare and Write, fused (NVM 1.0, 2.1.3), on every device.
 //!
-//! *Flow.* The range is taken on every data core ([`holds`]), compared, written if it is equal, and given back.
+//! *Flow.* The range is taken on every data core ([`range_lock`]), compared, written if it is equal, and given back.
 //!
 //! *Invariants.* No other command of the namespace changes the range between the two. Cores are asked in one order, so that no two pairs
 //! wait for each other. Both commands count as executing until the range is given back.
@@ -14,9 +14,9 @@ use nvme_wire::command::{BlockRange, opcode};
 use nvme_wire::{IoCommand, Sqe, Status};
 use smallvec::smallvec;
 
-use super::holds::{self, Span};
 use super::io::transfer_bufs;
 use super::poll_group::{IoQueue, OpenNamespace};
+use super::range_lock::{self, Span};
 use super::reservation;
 use super::sequences::{Sequence, Steps, Then};
 use crate::bdev::IoOp;
@@ -81,14 +81,14 @@ impl Pair {
         let holding = async {
             for to in &cores {
                 let span = span.clone();
-                let taken = core.call_async(*to, move |core| holds::take(core.clone(), holder, span)).await;
+                let taken = core.call_async(*to, move |core| range_lock::take(core.clone(), holder, span)).await;
                 taken.filter(|taken| *taken).ok_or(Status::COMMAND_INTERRUPTED)?;
             }
             self.compare_and_write().await
         };
         let outcome = holding.await;
         // Each core gets this before it can hear of the slot's next command.
-        cores.into_iter().for_each(|to| core.post(to, move |core| holds::release(core, holder)));
+        cores.into_iter().for_each(|to| core.post(to, move |core| range_lock::release(core, holder)));
         outcome
     }
 

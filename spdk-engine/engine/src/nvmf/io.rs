@@ -11,7 +11,7 @@ use nvme_wire::{IoCommand, Sqe, Status};
 
 use super::poll_group::{IoQueue, OpenNamespace};
 use super::sequences::{Sequence, Steps, Then};
-use super::{fused, holds, reservation};
+use super::{fused, range_lock, reservation};
 use crate::bdev::{Bufs, CommandId, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
@@ -26,7 +26,7 @@ pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16) {
         Ok(namespace) => namespace,
         Err(status) => return queue.refuse(core, slot, status),
     };
-    if namespace.is_held.get() && holds::parks(core, queue, slot) {
+    if namespace.is_held.get() && range_lock::parks(core, queue, slot) {
         return;
     }
     let planned = match sqe.opcode {

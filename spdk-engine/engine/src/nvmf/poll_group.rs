@@ -29,7 +29,7 @@ use super::queues::{self, QueueKey};
 use super::reservation::Reservations;
 use super::sequences::Turns;
 use super::session::{Abort, Session};
-use super::{holds, io};
+use super::{io, range_lock};
 use crate::bdev::registry::Entry;
 use crate::bdev::{Chan, CommandId, IoSink, IoStatus, Withdrawal};
 use crate::keyring::HostKeys;
@@ -98,7 +98,7 @@ pub struct OpenNamespace {
     pub ana_group: Cell<u32>,
     pub(super) sequences: Turns,
     pub reservations: RefCell<Option<Arc<Reservations>>>,
-    /// Some range of it is held ([`holds`]).
+    /// Some range of it is held ([`range_lock`]).
     pub is_held: Cell<bool>,
     running: Cell<u32>,
     idle: Waiters,
@@ -136,7 +136,7 @@ impl NamespaceTable {
 
     fn add(&self, core: &Core, namespace: &NamespaceUse) {
         if let Some(open) = OpenNamespace::open(core, namespace) {
-            open.is_held.set(holds::has_any(core, self.subsystem, namespace.nsid));
+            open.is_held.set(range_lock::has_any(core, self.subsystem, namespace.nsid));
             self.namespaces.borrow_mut().insert(namespace.nsid, open);
         }
     }
@@ -438,7 +438,7 @@ impl IoQueue {
 
     /// Ends one command where that is possible, or all that have not begun; whether there were any.
     fn withdraw(&self, core: &Core, slot: Option<u16>, status: Status) -> bool {
-        let parked = holds::unpark(core, self.key, slot);
+        let parked = range_lock::unpark(core, self.key, slot);
         parked.iter().for_each(|slot| self.refuse(core, *slot, status));
         let mut used: Vec<_> = self.started.borrow().iter().flatten().cloned().collect();
         used.dedup_by(|one, other| Rc::ptr_eq(one, other));

@@ -11,7 +11,7 @@ use std::thread::ThreadId;
 
 use async_task::Runnable;
 
-use super::mail::Mailbox;
+use super::message::Mailbox;
 
 thread_local! {
     static READY: RefCell<VecDeque<Runnable>> = const { RefCell::new(VecDeque::new()) };

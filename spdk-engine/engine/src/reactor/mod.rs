@@ -18,14 +18,14 @@
 //!
 //! *When things fail.* A panic on a core ends the process: half a data plane is worse than a restarted one.
 
-mod courtesy;
+mod cpu_yield;
 pub mod disk;
 pub mod driver;
 mod exec;
 pub mod fair;
 mod hot;
 pub mod idle;
-pub mod mail;
+pub mod message;
 pub mod net;
 pub mod socket;
 pub mod timer;
@@ -47,13 +47,13 @@ use addax_hugepages::BufPool;
 use slab::Slab;
 
 use crate::bdev::{Io, IoSink, IoStatus};
-use courtesy::Courtesy;
+use cpu_yield::Courtesy;
 use disk::DiskOp;
 use driver::{Driver, Event, Nanos};
 use exec::LocalTasks;
 use hot::HotList;
 use idle::{Idle, Policy};
-use mail::{MailSlot, Mailbox};
+use message::{MailSlot, Mailbox};
 use timer::{TimerFn, TimerId, Timers};
 
 /// Index of a reactor; 0 is the control core.
@@ -458,7 +458,7 @@ impl Reactor {
     /// Makes a core on the current thread.
     #[must_use]
     pub fn new(id: CoreId, driver: Box<dyn Driver>, pool: BufPool, policy: Policy) -> (Self, Peer) {
-        let (mail, slot) = mail::mailbox(driver.waker());
+        let (mail, slot) = message::mailbox(driver.waker());
         let stats = Arc::new(CoreStats::default());
         let now = driver.now();
         let inner = Rc::new(CoreInner {

@@ -27,13 +27,13 @@ use std::sync::Arc;
 
 use super::power::{Recorded, Sources, is_changed, sources};
 use super::{MetaUnreadable, OpenAction, OpenError, OpenEvent, Opener, Phase, members_needed};
-use crate::config::{Config, ReplicaId};
 use crate::events::{LegId, Nanos};
-use crate::flushes::may_have_lost_flushed;
-use crate::meta::{
+use crate::format::{
     Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, SUPERBLOCK_SLOTS, Superblock, decode_bits, newest_superblock,
 };
-use crate::params::{LegInit, MetaInit};
+use crate::io::flushes::may_have_lost_flushed;
+use crate::membership::record::{Config, ReplicaId};
+use crate::mirror::params::{LegInit, MetaInit};
 
 /// What a member's meta area said.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(super) enum MemberBits {
 impl Opener {
     pub(super) fn geometry(&self) -> Option<Geometry> {
         let size = self.config.as_ref()?.size_blocks;
-        crate::open::geometry(size, self.params.block_size, self.params.options.region_blocks).ok()
+        crate::mirror::new::geometry(size, self.params.block_size, self.params.options.region_blocks).ok()
     }
 
     /// Asks every connected member for its superblock and its bits.

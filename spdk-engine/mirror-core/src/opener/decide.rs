@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::{OpenAction, OpenError, OpenEvent, Opener, Phase, members_needed};
-use crate::config::{Config, ReplicaId};
 use crate::events::Nanos;
-use crate::meta::RegionBits;
+use crate::format::RegionBits;
+use crate::membership::record::{Config, ReplicaId};
 
 impl Opener {
     /// When an older engine's reads end (rule 16); `None` when none can be answered any more.

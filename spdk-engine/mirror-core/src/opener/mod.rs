@@ -42,7 +42,9 @@
 
 mod bits;
 mod decide;
+pub mod force;
 mod power;
+pub mod recover;
 mod reread;
 mod types;
 mod verify;
@@ -54,10 +56,10 @@ pub use types::*;
 use self::bits::MemberBits;
 use self::power::Recorded;
 use crate::LEGS_MAX;
-use crate::config::{Config, Epoch, ReplicaId};
 use crate::events::{LegId, Nanos, SwapId, SwapOutcome};
-use crate::meta::{RegionBits, Superblock};
-use crate::params::{LegInit, OpenParams, Options};
+use crate::format::{RegionBits, Superblock};
+use crate::membership::record::{Config, Epoch, ReplicaId};
+use crate::mirror::params::{LegInit, OpenParams, Options};
 
 #[derive(Debug)]
 enum Phase {

@@ -13,7 +13,7 @@
 //!
 //! A member whose superblock says that the engine closed in order was flushed then, and got nothing since that was
 //! acknowledged: it is unchanged whatever it is named. That matters when an opening after the close failed half-way.
-//! A replica that ignores flushes is changed all the same (see [`crate::flushes`]), but no host has to detach on its account.
+//! A replica that ignores flushes is changed all the same (see [`crate::io::flushes`]), but no host has to detach on its account.
 //!
 //! A member that was not promoted is no help in either case. It was waited for as long as the others allow. When no
 //! member is known to be unchanged and one that was promoted could not be asked, opening fails and is tried again.
@@ -28,8 +28,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ReplicaFacts;
-use crate::config::ReplicaId;
-use crate::flushes::may_have_lost_flushed;
+use crate::io::flushes::may_have_lost_flushed;
+use crate::membership::record::ReplicaId;
 
 /// Which members may be sources.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,8 +12,8 @@
 
 use super::bits::MemberBits;
 use super::{OpenAction, OpenError, Opener, Phase, PromoteError, ReplicaFacts, promote};
-use crate::config::ReplicaId;
 use crate::events::{LegId, Nanos};
+use crate::membership::record::ReplicaId;
 
 /// How often a meta area is read at most.
 const READS_MAX: u32 = 4;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::LEGS_MAX;
-use crate::config::{
+use crate::events::{LegId, Nanos, SwapId, SwapOutcome};
+use crate::membership::record::{
     Config, ConfigError, ConfigNumber, ConfigVersion, EngineInstance, Epoch, Head, Lineage, ReplicaId, VolumeId,
 };
-use crate::events::{LegId, Nanos, SwapId, SwapOutcome};
-use crate::params::{OpenParams, Options};
+use crate::mirror::params::{OpenParams, Options};
 use crate::rollback::{Checkpoint, Rollback};
 
 /// Times of an opener.
@@ -62,7 +62,7 @@ pub struct OpenerParams {
     pub dead_engines: BTreeSet<EngineInstance>,
     /// Epochs that the runner's own last attempts raised without ever serving; see [`RaisedInVain`].
     pub in_vain: Option<RaisedInVain>,
-    /// [`crate::Core::record`] of the runner's last core: the membership store may lack its checkpoints (rule 24).
+    /// [`crate::Mirror::record`] of the runner's last core: the membership store may lack its checkpoints (rule 24).
     pub previous: Option<Config>,
     /// Bounds and times of the core.
     pub options: Options,
@@ -120,7 +120,7 @@ pub struct ReplicaFacts {
     /// Its disk has a volatile cache: what was written and not flushed is gone when power is lost (rule 1).
     pub volatile: bool,
     /// A text that changes whenever what was not flushed may be gone: names the start of the machine, for devices that
-    /// keep data in a process that of the process too. At most [`crate::meta::INSTANCE_BYTES_MAX`] bytes.
+    /// keep data in a process that of the process too. At most [`crate::format::INSTANCE_BYTES_MAX`] bytes.
     pub instance: String,
 }
 
@@ -261,7 +261,7 @@ pub enum OpenAction {
         /// Which replica.
         replica: ReplicaId,
     },
-    /// Read the meta area of a connected leg, in blocks of [`crate::meta::META_BLOCK_BYTES`].
+    /// Read the meta area of a connected leg, in blocks of [`crate::format::META_BLOCK_BYTES`].
     ReadMeta {
         /// Which leg.
         leg: LegId,

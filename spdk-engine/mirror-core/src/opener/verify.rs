@@ -19,8 +19,8 @@ use std::collections::BTreeSet;
 
 use super::bits::MemberBits;
 use super::{OpenAction, OpenError, OpenEvent, Opener};
-use crate::config::{Config, ReplicaId};
-use crate::flushes::{ignores_flushes, may_have_lost_flushed};
+use crate::io::flushes::{ignores_flushes, may_have_lost_flushed};
+use crate::membership::record::{Config, ReplicaId};
 use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
 
 impl Opener {

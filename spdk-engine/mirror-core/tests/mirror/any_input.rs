@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::common::{self, MS, Meta, config, geometry, params, regions, replica, with_bits};
-use mirror_core::meta::{META_BLOCK_BYTES, RegionBits, decode_bits};
+use mirror_core::format::{META_BLOCK_BYTES, RegionBits, decode_bits};
 use mirror_core::{
-    Action, Config, Core, DropReason, Event, Head, HeadId, HostId, Input, IoId, LegError, LegId, MetaOp, Op, Options,
+    Action, Config, DropReason, Event, Head, HeadId, HostId, Input, IoId, LegError, LegId, MetaOp, Mirror, Op, Options,
     Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, SwapId, SwapOutcome,
 };
 use proptest::prelude::*;
@@ -55,7 +55,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 struct Any {
-    core: Core,
+    core: Mirror,
     now: u64,
     ios: Vec<(LegId, IoId)>,
     metas: Vec<Meta>,
@@ -338,7 +338,7 @@ proptest! {
         let legs = p.legs.iter().map(|l| (l.leg, l.replica.clone())).collect();
         // What an earlier engine left: nothing that this one may rely on.
         let disks = inherited.map(|_| members.iter().map(|m| (replica(m), regions(&[]))).collect());
-        let core = Core::open(p).unwrap();
+        let core = Mirror::open(p).unwrap();
         let record = config(&["a", "b", "c"], &["d"], min);
         let mut any = Any {
             core,

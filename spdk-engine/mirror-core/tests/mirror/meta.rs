@@ -1,6 +1,6 @@
 //! The meta area's bytes: what is written is read, what is damaged is refused or counts as set, nothing panics.
 
-use mirror_core::meta::{
+use mirror_core::format::{
     BITS_PER_BLOCK, Geometry, META_BLOCK_BYTES, MetaError, RegionBits, ReplicaState, STAMPS_PER_BLOCK, Stamp,
     Superblock, decode_bits, decode_stamps, encode_bits, encode_stamps, newest_superblock,
 };

@@ -31,7 +31,7 @@ fn after_a_clean_close_all_promoted_members_stay() {
     assert!(params.legs.iter().all(|l| l.up) && params.legs[1].local);
     assert_eq!(params.equalise_from, None);
     assert!(b.opener.is_finished());
-    mirror_core::Core::open(params).unwrap();
+    mirror_core::Mirror::open(params).unwrap();
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn after_an_unclean_stop_one_member_is_the_source_and_the_others_are_rebuilt() {
     b.cas(SwapOutcome::Committed);
     let params = b.ready().unwrap();
     assert_eq!(params.legs.len(), 4);
-    mirror_core::Core::open(params).unwrap();
+    mirror_core::Mirror::open(params).unwrap();
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn strict_mode_keeps_its_members_and_makes_them_equal_first() {
     assert_eq!(params.config.in_sync, set(&["a", "b"]));
     let source = params.legs.iter().find(|l| Some(l.leg) == params.equalise_from).unwrap();
     assert_eq!(source.replica, replica("b"));
-    mirror_core::Core::open(params).unwrap();
+    mirror_core::Mirror::open(params).unwrap();
 }
 
 #[test]
@@ -247,5 +247,5 @@ fn a_member_that_was_promoted_but_does_not_connect_is_given_to_the_core_as_lost(
     let params = b.ready().unwrap();
     let legs: Vec<_> = params.legs.iter().map(|l| (l.replica.as_str(), l.up)).collect();
     assert_eq!(legs, [("a", true), ("b", false)], "a replica of R is added later");
-    mirror_core::Core::open(params).unwrap();
+    mirror_core::Mirror::open(params).unwrap();
 }

@@ -5,7 +5,7 @@ use crate::common::opening::{Bench, clean};
 use std::sync::Arc;
 
 use crate::common::{MS, config, regions, replica, set, superblock};
-use mirror_core::meta::{META_BLOCK_BYTES, Superblock, encode_bits};
+use mirror_core::format::{META_BLOCK_BYTES, Superblock, encode_bits};
 use mirror_core::{
     Config, ConfigNumber, Epoch, LegId, Lineage, MetaUnreadable, OpenAction, OpenError, OpenInput, OpenParams,
     RaisedInVain, SwapOutcome,
@@ -63,7 +63,7 @@ fn rule_18_the_union_of_all_members_is_inherited_and_nobody_leaves() {
     let params = b.ready().unwrap();
     assert_eq!((inherited(&params), params.config.in_sync.len()), (vec![1, 4], 3));
     assert!(params.equalise_from.is_none() && params.legs.iter().all(|l| l.meta));
-    mirror_core::Core::open(params).unwrap();
+    mirror_core::Mirror::open(params).unwrap();
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn rule_06_strict_mode_keeps_superblocks_where_there_are_meta_areas() {
     let params = b.ready().unwrap();
     assert!(params.equalise_from.is_none() && params.legs.iter().any(|l| !l.meta));
     assert_eq!((inherited(&params).len(), params.config.in_sync.len()), (16, 2));
-    mirror_core::Core::open(params).unwrap();
+    mirror_core::Mirror::open(params).unwrap();
 }
 
 /// A meta area whose superblock carries configuration `k` of some lineage.

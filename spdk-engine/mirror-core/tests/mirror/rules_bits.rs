@@ -246,7 +246,7 @@ fn rule_18_large_regions_are_copied_window_by_window() {
     p.options.region_blocks = 64;
     p.options.copy_window_blocks = 24;
     p.meta = Some(mirror_core::MetaInit {
-        inherited: mirror_core::meta::RegionBits::full(1),
+        inherited: mirror_core::format::RegionBits::full(1),
         served: None,
         reverted: false,
         outdated: false,

@@ -1,7 +1,7 @@
 //! Rules about stamps and rebuilds that copy only what changed, by number.
 
 use crate::common::{self, Bench, MS, REGION, opened, replica, set, warm, with_bits};
-use mirror_core::meta::{RegionBits, Stamp, decode_stamps};
+use mirror_core::format::{RegionBits, Stamp, decode_stamps};
 use mirror_core::{Input, LegError, LegId, Op, OpenParams, Payload, SwapReason};
 
 /// First meta block of the stamps of these volumes.

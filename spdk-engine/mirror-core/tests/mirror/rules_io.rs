@@ -2,7 +2,8 @@
 
 use crate::common::{self, BLOCKS, Bench, MS, params, set};
 use mirror_core::{
-    Core, CoreError, DropReason, Event, HostError, HostId, Input, LegError, LegId, Op, Payload, StopReason, SwapReason,
+    CoreError, DropReason, Event, HostError, HostId, Input, LegError, LegId, Mirror, Op, Payload, StopReason,
+    SwapReason,
 };
 
 #[test]
@@ -447,9 +448,9 @@ fn parameters_that_contradict_each_other_are_refused() {
     let refused = |change: &dyn Fn(&mut mirror_core::OpenParams)| {
         let mut bad = good();
         change(&mut bad);
-        Core::open(bad).err()
+        Mirror::open(bad).err()
     };
-    assert_eq!(Core::open(good()).err(), None);
+    assert_eq!(Mirror::open(good()).err(), None);
     assert!(matches!(refused(&|p| p.block_size = 500), Some(CoreError::BlockSize(500))));
     assert!(matches!(refused(&|p| p.num_blocks = 3), Some(CoreError::Size { .. })));
     assert!(matches!(

@@ -1,9 +1,9 @@
 //! Superblocks, joiners and meta areas that fail, by number.
 
 use crate::common::{Bench, MS, Meta, REGION, opened, params, replica, set, warm, with_bits};
-use mirror_core::meta::ReplicaState;
+use mirror_core::format::ReplicaState;
 use mirror_core::{
-    ConfigNumber, Core, CoreError, DropReason, Epoch, Event, Input, LegError, LegId, MetaOp, Op, SwapReason,
+    ConfigNumber, CoreError, DropReason, Epoch, Event, Input, LegError, LegId, MetaOp, Mirror, Op, SwapReason,
 };
 
 fn add(b: &mut Bench, leg: u32, name: &str) {
@@ -309,14 +309,14 @@ fn legs_without_a_meta_area_are_left_alone() {
 fn parameters_of_meta_areas_that_contradict_each_other_are_refused() {
     let mut p = with_bits(&["a"], &[], 1, &[]);
     p.options.region_blocks = 3;
-    assert!(matches!(Core::open(p).err(), Some(CoreError::Meta(_))));
+    assert!(matches!(Mirror::open(p).err(), Some(CoreError::Meta(_))));
     let mut p = with_bits(&["a"], &[], 1, &[]);
     p.options.region_blocks = 8;
-    assert_eq!(Core::open(p).err(), Some(CoreError::Regions { given: 16, regions: 8 }));
+    assert_eq!(Mirror::open(p).err(), Some(CoreError::Regions { given: 16, regions: 8 }));
     let mut p = with_bits(&["a", "b"], &[], 2, &[]);
     p.equalise_from = Some(LegId(0));
-    assert_eq!(Core::open(p).err(), Some(CoreError::EqualiseWithBits(0)));
+    assert_eq!(Mirror::open(p).err(), Some(CoreError::EqualiseWithBits(0)));
     let mut p = params(&["a"], &[], 1);
     p.options.live_regions_max = 0;
-    assert!(matches!(Core::open(p).err(), Some(CoreError::Bound { name: "live_regions_max", .. })));
+    assert!(matches!(Mirror::open(p).err(), Some(CoreError::Bound { name: "live_regions_max", .. })));
 }

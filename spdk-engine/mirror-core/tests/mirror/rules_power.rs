@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::common::{self, Bench, MS, REGION, config, params, regions, replica, set, superblock, with_bits};
-use mirror_core::meta::{META_BLOCK_BYTES, ReplicaState, Superblock, encode_bits};
+use mirror_core::format::{META_BLOCK_BYTES, ReplicaState, Superblock, encode_bits};
 use mirror_core::{
     Config, EngineInstance, Epoch, Input, LegError, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
     OpenParams, OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, StopReason, SwapOutcome,

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::common::{self, config, replica, set};
-use mirror_core::recover::{AskReason, Evidence, KeepReason, Recovery, ReplicaKnows, Report, may_delete, recover};
+use mirror_core::opener::recover::{
+    AskReason, Evidence, KeepReason, Recovery, ReplicaKnows, Report, may_delete, recover,
+};
 use mirror_core::{Checkpoint, Config, ConfigNumber, EngineInstance, Epoch, Lineage};
 
 /// A replica that knows configuration `k` with these members, promoted to epoch 5.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::common::opening::Bench as Opening;
 use crate::common::{self, Bench, MS, config, opened, params, regions, replica, set, superblock, warm, with_bits};
-use mirror_core::meta::{META_BLOCK_BYTES, STAMPS_PER_BLOCK, Stamp, Superblock, decode_stamps, encode_bits};
+use mirror_core::format::{META_BLOCK_BYTES, STAMPS_PER_BLOCK, Stamp, Superblock, decode_stamps, encode_bits};
 use mirror_core::{
     Config, DropReason, Epoch, Head, HeadId, HostError, Input, LegId, MetaOp, Op, OpenAction, PromoteError,
     RevertError, SnapshotError, SnapshotId, StopReason, SwapOutcome, SwapReason, Tree, TreeVersion,
@@ -173,7 +173,7 @@ fn rule_09_after_a_revert_every_region_has_a_new_stamp_before_the_superblock_nam
             disk[..META_BLOCK_BYTES].copy_from_slice(&superblock(name, 4, "").encode().unwrap());
             let mut stamps = Vec::new();
             let old = std::iter::repeat_n(Stamp::new(Epoch(3), 1), STAMPS_PER_BLOCK as usize);
-            mirror_core::meta::encode_stamps(old, 0, &mut stamps);
+            mirror_core::format::encode_stamps(old, 0, &mut stamps);
             let at = common::geometry().stamps_start() as usize * META_BLOCK_BYTES;
             disk[at..at + META_BLOCK_BYTES].copy_from_slice(&stamps);
             disks.insert(LegId(leg), disk);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::common::{Bench, MS, REGION, opened, replica, set, warm, with_bits};
-use mirror_core::meta::{META_BLOCK_BYTES, ReplicaState, newest_superblock};
+use mirror_core::format::{META_BLOCK_BYTES, ReplicaState, newest_superblock};
 use mirror_core::{
     Checkpoint, Config, DropReason, EngineInstance, Event, Input, LegId, MetaUnreadable, Nanos, OpenAction, OpenError,
     OpenEvent, OpenInput, OpenParams, OpenWaits, Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts,

@@ -246,7 +246,7 @@ fn a_volume_without_room_for_checksums_goes_on_without_them() {
     let geometry = common::geometry();
     let mut disks = BTreeMap::new();
     for leg in 0..2 {
-        disks.insert(LegId(leg), vec![0; geometry.blocks() as usize * mirror_core::meta::META_BLOCK_BYTES]);
+        disks.insert(LegId(leg), vec![0; geometry.blocks() as usize * mirror_core::format::META_BLOCK_BYTES]);
     }
     let data = vec![vec![0; BLOCKS as usize]; 2];
     let mut volume = Volume::open(params(&["a", "b"], &[]), data, disks);

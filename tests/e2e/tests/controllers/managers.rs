@@ -49,7 +49,7 @@ fn ownership_follows_the_attachment(c: &mut Cluster) {
 fn one_successor_takes_over_and_gives_back(c: &mut Cluster) {
     c.serve("12");
     c.lose("n1");
-    c.status(V, json!({"ownerID": addax_plan::hash::rendezvous(NODES[1..].iter().copied(), &["Volume", "v"])}));
+    c.status(V, json!({"ownerID": addax_plan::model::hash::rendezvous(NODES[1..].iter().copied(), &["Volume", "v"])}));
     c.count("settings", json!({"status": {"ownerID": "n1"}}), 0);
     c.bring("n1");
     c.status(V, json!({"ownerID": "n1"}));

@@ -184,6 +184,7 @@ fn manifests() {
     let made = helm(None, "template addax ./deploy --set csi.snapshots=true").unwrap();
     // Releases of Helm differ in these.
     let lines = made.lines().map(str::trim_end).filter(|line| !line.is_empty());
-    let head = "# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/guide/install.md).";
+    let head =
+        "# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/guide/install.md).";
     holds("deploy/manifests.yaml", &[head].into_iter().chain(lines).flat_map(|line| [line, "\n"]).collect::<String>());
 }

@@ -1,7 +1,7 @@
 //! Each rule that is broken on purpose is noticed within 20 000 seeds. A simulator that cannot fail proves nothing.
 
-use mirror_sim::{ModelBug, Scenario, run, shrink};
 use mirror_core::PlantedBug;
+use mirror_sim::{ModelBug, Scenario, run, shrink};
 
 const SEEDS: u64 = 20_000;
 

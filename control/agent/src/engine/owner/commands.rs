@@ -14,7 +14,7 @@ use std::time::Duration;
 use addax_proto::engine_v1 as pb;
 use tokio::time::Instant;
 
-use super::telling::is_named;
+use super::status::is_named;
 use super::{CLOSE_DEADLINE, Command, Owner, Phase, REMOVE_DEADLINE};
 use crate::engine::{build, checkpoints, frontend};
 use crate::error::AgentError;

@@ -1,6 +1,6 @@
 //! Recovery over fake data planes: what is asked of whom, in which order, and what is refused.
 use addax_api::recovery::RecoveryOutcome;
-use mirror_core::meta::{ReplicaState, Superblock};
+use mirror_core::format::{ReplicaState, Superblock};
 use mirror_core::{Config, ConfigNumber, EngineInstance, Epoch, Lineage, ReplicaId, VolumeId};
 
 use super::*;

@@ -10,14 +10,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_agent::arbiter::{Arbiter, MemoryArbiter, record_to_config};
+use addax_agent::arbiter::{Arbiter, record_to_config};
+use addax_agent::testing::arbiter::MemoryArbiter;
 use addax_agent::{Agent, AgentConfig, DataPlaneConfig, Machine, stop_data_plane};
 use addax_api::VolumeConfig;
 use addax_api::nqn::{replica_nqn, volume_nqn};
 use addax_proto::engine_v1 as pb;
 use blobstore_format::image::{Image, Mode};
 use blobstore_format::read::ReadFn;
-use mirror_core::meta::{Geometry, META_BLOCK_BYTES, RegionBits, Superblock, decode_bits, newest_superblock};
+use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, Superblock, decode_bits, newest_superblock};
 use pb::event::Object;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;

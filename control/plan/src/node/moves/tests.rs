@@ -2,7 +2,7 @@ use addax_api::node::{CONDITION_READY, DISK_DUPLICATE, DISK_FOUND};
 use addax_api::{Volume, condition};
 
 use super::*;
-use crate::build::{agent, node, observed, replica, volume};
+use crate::testing::builders::{agent, node, observed, replica, volume};
 
 const GIB: i64 = 1 << 30;
 const R: &str = "v-r-a";
@@ -122,10 +122,10 @@ fn rule_25_a_copy_of_a_disk_never_counts_alongside_the_original() {
 fn the_last_in_sync_replica_of_an_attached_volume_is_not_released() {
     let mut seen = cluster();
     seen.edit::<Volume>("v", |volume| volume.spec.node_id = "n1".to_owned());
-    seen.engines = observed().with(crate::build::engine("v")).engines;
+    seen.engines = observed().with(crate::testing::builders::engine("v")).engines;
     release(&mut seen);
-    let actions = crate::node::plan(&seen, "n1", crate::build::at(0));
-    assert!(crate::build::calls(&actions).is_empty());
+    let actions = crate::node::plan(&seen, "n1", crate::testing::builders::at(0));
+    assert!(crate::testing::builders::calls(&actions).is_empty());
     assert!(ready(&seen.apply(&actions), "n1", "d").1.contains("`addax volume detach v`"));
 }
 

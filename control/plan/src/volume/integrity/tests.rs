@@ -6,8 +6,8 @@ use addax_api::{ConditionStatus, condition};
 use super::*;
 use addax_api::engine::Mode;
 
-use crate::build::{agent, at, attachment, calls, engine, failure, node, observed, replica, volume};
-use crate::observed::{MemberMode, Observed};
+use crate::model::observed::{MemberMode, Observed};
+use crate::testing::builders::{agent, at, attachment, calls, engine, failure, node, observed, replica, volume};
 use crate::volume::plan;
 
 const BOTH: [(&str, MemberMode); 2] = [("a", MemberMode::InSync), ("b", MemberMode::InSync)];

@@ -1,6 +1,8 @@
 use super::*;
-use crate::build::{agent, at, attachment, calls, engine, failure, node, observed, replica, snapshot, volume};
-use crate::observed::Observed;
+use crate::model::observed::Observed;
+use crate::testing::builders::{
+    agent, at, attachment, calls, engine, failure, node, observed, replica, snapshot, volume,
+};
 use crate::volume::plan;
 use addax_api::engine::Mode;
 use std::sync::Arc;

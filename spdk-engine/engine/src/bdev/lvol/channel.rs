@@ -5,7 +5,7 @@
 //! (`pieces.rs`). Writes to clusters that the volume does not own yet, and what gives clusters back, are asked of the
 //! store's owner core (`asks.rs`); a write then starts again from the lookup.
 //!
-//! *Invariants.* Everything at a disk is booked on the store's [`Flights`](super::flights::Flights) and on this channel,
+//! *Invariants.* Everything at a disk is booked on the store's [`Flights`](super::inflight::Flights) and on this channel,
 //! so that the store can wait for it. A stopped channel keeps what arrives and sends nothing. An I/O that waits for the
 //! owner is not at the disk: it holds up no stop, and is looked up anew when the answer comes.
 //!
@@ -22,12 +22,12 @@ use lvol_core::{MapView, Place};
 use nvme_wire::Status;
 use slab::Slab;
 
-use super::asks::Asks;
 use super::durability::Mark;
 use super::percore::{Cores, StoreCore};
-use super::pieces::Split;
+use super::requests::Asks;
 use super::shared::Volume;
-use crate::bdev::lvol::flights::Period;
+use super::split::Split;
+use crate::bdev::lvol::inflight::Period;
 use crate::bdev::{BdevError, Channel, Io, IoOp, IoSink, IoStatus, Origin};
 use crate::reactor::Core;
 

@@ -23,18 +23,18 @@
 //! *The end.* [`stop_all`] stops all I/O and unloads the stores, so that the disks are clean; I/O under way above is never
 //! answered then, as after a crash.
 
-mod asks;
 mod channel;
 mod device;
 mod durability;
 mod examine;
-mod flights;
 mod hooks;
+mod inflight;
 mod owner;
 mod percore;
-mod pieces;
+mod requests;
 mod rpc;
 mod shared;
+mod split;
 mod stores;
 #[cfg(test)]
 mod tests;

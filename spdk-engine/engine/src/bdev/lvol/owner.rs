@@ -16,9 +16,9 @@ use lvol_core::{
 };
 use nvme_wire::Status;
 
-use super::asks::{Ask, Want, answer, status_of};
 use super::device::BaseDevice;
 use super::hooks::{EngineHooks, Serving};
+use super::requests::{Ask, Want, answer, status_of};
 use super::shared::{LvolKey, Report, StoreId, StoreShared, lock};
 use super::stores;
 use crate::bdev::IoStatus;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use futures::channel::oneshot;
 
 use super::channel::Inner;
-use super::flights::Flights;
+use super::inflight::Flights;
 use super::shared::{LvolKey, StoreId, StoreShared};
 use crate::bdev::{BdevError, Chan};
 use crate::reactor::Core;

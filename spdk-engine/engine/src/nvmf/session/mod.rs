@@ -16,7 +16,7 @@
 //! is parsed, and the owner waits for the peer to close. A wrong data digest fails its command only. More commands
 //! than the queue is deep, or a termination request from the host, end the connection at once: [`Fault::Broken`].
 
-mod debt;
+mod buffer_quota;
 mod fused;
 mod rx;
 mod slots;
@@ -31,8 +31,8 @@ use nvme_wire::command::{Direction, Fuse, opcode};
 use nvme_wire::pdu::{C2hData, DIGEST_SIZE, DataDigest, Fes, H2cData, MAX_HEADER_SIZE, R2t};
 use nvme_wire::{Cqe, Decoded, Layout, Link, Pdu, Role, Sgl, Sqe, Status, TermError};
 
-pub use debt::Account;
-use debt::Debt;
+pub use buffer_quota::Account;
+use buffer_quota::Debt;
 pub use rx::Input;
 use slots::{Slots, Stage};
 pub use tx::{Output, Pieces};

@@ -19,7 +19,7 @@ use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
 use crate::nvmf;
 use crate::reactor::Core;
 use crate::reactor::driver::NANOS_PER_MS;
-use crate::reactor::mail::Mailbox;
+use crate::reactor::message::Mailbox;
 use crate::rpc::{Methods, RpcError};
 use crate::start::{StartConfig, run};
 

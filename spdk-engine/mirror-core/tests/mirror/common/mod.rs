@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use mirror_core::MetaInit;
-use mirror_core::meta::{Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, Superblock, decode_bits};
+use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, Superblock, decode_bits};
 
 use mirror_core::{
-    Action, Config, ConfigNumber, ConfigVersion, Core, DropReason, EngineInstance, Epoch, Event, ExpandError, HeadId,
-    HostId, HostResult, Input, IoId, LegError, LegId, LegInit, Lineage, MetaOp, Nanos, Op, OpenParams, Options,
+    Action, Config, ConfigNumber, ConfigVersion, DropReason, EngineInstance, Epoch, Event, ExpandError, HeadId, HostId,
+    HostResult, Input, IoId, LegError, LegId, LegInit, Lineage, MetaOp, Mirror, Nanos, Op, OpenParams, Options,
     Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, StopReason, SwapId, SwapOutcome, SwapReason,
     TreeVersion, VolumeId,
 };
@@ -145,7 +145,7 @@ pub struct HashAsked {
 }
 
 pub struct Bench {
-    pub core: Core,
+    pub core: Mirror,
     pub now: Nanos,
     pub ios: Vec<Io>,
     pub metas: Vec<Meta>,
@@ -186,7 +186,7 @@ impl Bench {
     /// With meta areas that hold something.
     pub fn with_disks(params: OpenParams, disks: BTreeMap<LegId, Vec<u8>>) -> Self {
         let mut bench = Self {
-            core: Core::open(params).unwrap(),
+            core: Mirror::open(params).unwrap(),
             now: 1,
             ios: Vec::new(),
             metas: Vec::new(),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use addax_api::{NAMESPACE, VolumeSpec};
 use addax_apiserver::{Server, ServerConfig};
 use addax_perf::plane::procfs;
-use addax_plan::observed::Observed;
+use addax_plan::model::observed::Observed;
 use addax_plan::scheduler::{Request, Scheduler};
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Parser;

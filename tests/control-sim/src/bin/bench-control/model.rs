@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use addax_api::{FINALIZER, GROUP, KINDS, LABEL_NODE, LABEL_VOLUME, NAMESPACE, VERSION, VolumeSpec, nqn};
 use addax_apiserver::store::{Expect, Key, Scope, Store, StoreError};
-use addax_plan::hash::uuid;
-use addax_plan::observed::{NodeLease, Observed};
+use addax_plan::model::hash::uuid;
+use addax_plan::model::observed::{NodeLease, Observed};
 use addax_proto::engine_v1 as pb;
 use anyhow::Result;
 use control_sim::agent::{Fleet, address};

@@ -94,18 +94,18 @@ impl World {
             Choice::Fence(e, leg) => {
                 let stuck = std::mem::take(&mut self.process(e).legs.get_mut(&leg).unwrap().stuck);
                 for io in stuck {
-                    self.feed.push_back(Feed::Core(e, Input::LegDone { leg, io, result: Err(LegError::Fenced) }));
+                    self.feed.push_back(Feed::Mirror(e, Input::LegDone { leg, io, result: Err(LegError::Fenced) }));
                 }
             }
             Choice::Break(e, leg) => {
                 self.breaks += 1;
                 self.lose(e, leg);
-                self.feed.push_back(Feed::Core(e, Input::LegLost { leg, announced: false }));
+                self.feed.push_back(Feed::Mirror(e, Input::LegLost { leg, announced: false }));
             }
             Choice::Reattach(e, leg) => {
                 self.attach(e, leg);
                 self.happened.push(Happened::Replayed);
-                self.feed.push_back(Feed::Core(e, Input::LegBack { leg, cache_lost: false }));
+                self.feed.push_back(Feed::Mirror(e, Input::LegBack { leg, cache_lost: false }));
             }
             Choice::Rejoin(e, r) => self.rejoin(e, r),
             Choice::Write(e) => {
@@ -237,7 +237,7 @@ impl World {
         process.legs.insert(leg, Leg { replica: r, up: false, stuck: Vec::new() });
         if self.attach(e, leg) {
             let meta = self.bounds.bits;
-            self.feed.push_back(Feed::Core(e, Input::AddLeg { leg, replica: replica_id(r), local: false, meta }));
+            self.feed.push_back(Feed::Mirror(e, Input::AddLeg { leg, replica: replica_id(r), local: false, meta }));
         }
     }
 
@@ -245,7 +245,7 @@ impl World {
         let Some(io) = self.replicas[r].disk.take() else { return };
         self.replicas[r].data = io.value;
         if let Some((e, leg, io)) = io.owner {
-            self.feed.push_back(Feed::Core(e, Input::LegDone { leg, io, result: Ok(()) }));
+            self.feed.push_back(Feed::Mirror(e, Input::LegDone { leg, io, result: Ok(()) }));
         }
     }
 
@@ -261,7 +261,7 @@ impl World {
         let MetaWrite { at, bytes, owner } = self.replicas[r].keeping.remove(0);
         self.replicas[r].meta.0[at..at + bytes.0.len()].copy_from_slice(&bytes.0);
         if let Some((e, leg, io)) = owner {
-            self.feed.push_back(Feed::Core(e, Input::LegDone { leg, io, result: Ok(()) }));
+            self.feed.push_back(Feed::Mirror(e, Input::LegDone { leg, io, result: Ok(()) }));
         }
     }
 
@@ -274,7 +274,7 @@ impl World {
         let process = self.process(e);
         process.values.insert(id, value);
         process.begun.insert(id, (op, value, replaced));
-        self.feed.push_back(Feed::Core(e, Input::Host { id, op, lba: 0, blocks: 1 }));
+        self.feed.push_back(Feed::Mirror(e, Input::Host { id, op, lba: 0, blocks: 1 }));
     }
 
     fn time_passes(&mut self) {
@@ -284,7 +284,7 @@ impl World {
             if process.wake <= self.now {
                 let tick = match process.job {
                     Job::Opening(_) => Feed::Opener(e, OpenInput::Tick),
-                    _ => Feed::Core(e, Input::Tick),
+                    _ => Feed::Mirror(e, Input::Tick),
                 };
                 self.feed.push_back(tick);
             }
@@ -334,7 +334,7 @@ impl World {
         let Some(e) = waits else { return };
         let answer = match self.process(e).job {
             Job::Opening(_) => Feed::Opener(e, OpenInput::CasAnswer { cas: swap, outcome }),
-            _ => Feed::Core(e, Input::SwapAnswer { swap, outcome }),
+            _ => Feed::Mirror(e, Input::SwapAnswer { swap, outcome }),
         };
         self.feed.push_back(answer);
     }

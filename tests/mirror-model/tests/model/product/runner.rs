@@ -1,7 +1,7 @@
 //! What a runner does with the actions of openers and cores.
 
 use mirror_core::{
-    Action, Core, Event, HostId, HostResult, Input, IoId, LegId, MetaOp, MetaUnreadable, Op, OpenAction, OpenEvent,
+    Action, Event, HostId, HostResult, Input, IoId, LegId, MetaOp, MetaUnreadable, Mirror, Op, OpenAction, OpenEvent,
     OpenInput, OpenParams, Payload,
 };
 
@@ -12,7 +12,7 @@ impl World {
     pub(super) fn settle_feed(&mut self) {
         while let Some(feed) = self.feed.pop_front() {
             match feed {
-                Feed::Core(e, input) => self.feed_core(e, input),
+                Feed::Mirror(e, input) => self.feed_core(e, input),
                 Feed::Opener(e, input) => self.feed_opener(e, input),
             }
         }
@@ -75,13 +75,13 @@ impl World {
 
     pub(super) fn serve(&mut self, e: usize, params: OpenParams) {
         let kept: Vec<LegId> = params.legs.iter().map(|l| l.leg).collect();
-        let core = Core::open(params).unwrap();
+        let core = Mirror::open(params).unwrap();
         let process = self.process(e);
         process.copies = vec![0; core.copy_slots() as usize];
         process.legs.retain(|leg, _| kept.contains(leg));
         process.promotes.clear();
         process.job = Job::Serving(Box::new(core));
-        self.feed.push_back(Feed::Core(e, Input::Tick));
+        self.feed.push_back(Feed::Mirror(e, Input::Tick));
     }
 
     fn act(&mut self, e: usize, action: Action) {
@@ -97,12 +97,12 @@ impl World {
             Action::WakeAt { at } => self.process(e).wake = at,
             Action::LegReset { leg } => {
                 self.lose(e, leg);
-                self.feed.push_back(Feed::Core(e, Input::LegLost { leg, announced: false }));
+                self.feed.push_back(Feed::Mirror(e, Input::LegLost { leg, announced: false }));
             }
             Action::LegDrop { leg, .. } => {
                 self.lose(e, leg);
                 self.process(e).legs.remove(&leg);
-                self.feed.push_back(Feed::Core(e, Input::LegLost { leg, announced: false }));
+                self.feed.push_back(Feed::Mirror(e, Input::LegLost { leg, announced: false }));
             }
             Action::Stopped { .. } => {
                 self.happened.push(Happened::Stopped);
@@ -145,7 +145,7 @@ impl World {
             assert!(self.replicas[r].disk.is_none(), "two writes to one block on one session");
             self.replicas[r].disk = Some(DiskIo { value, owner: Some((e, leg, io)) });
         } else {
-            self.feed.push_back(Feed::Core(e, Input::LegDone { leg, io, result: Ok(()) }));
+            self.feed.push_back(Feed::Mirror(e, Input::LegDone { leg, io, result: Ok(()) }));
         }
     }
 
@@ -179,7 +179,7 @@ impl World {
                 Input::LegDone { leg, io, result: Ok(()) }
             }
         };
-        self.feed.push_back(Feed::Core(e, done));
+        self.feed.push_back(Feed::Mirror(e, done));
     }
 
     fn host_done(&mut self, e: usize, id: HostId, result: HostResult) {

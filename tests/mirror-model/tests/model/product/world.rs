@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use mirror_core::meta::{Geometry, META_BLOCK_BYTES, RegionBits, SUPERBLOCK_SLOTS, decode_bits, newest_superblock};
+use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, SUPERBLOCK_SLOTS, decode_bits, newest_superblock};
 use mirror_core::{
-    Config, ConfigNumber, ConfigVersion, Core, EngineInstance, Epoch, HostId, Input, IoId, LegId, LegInit, Lineage,
-    MetaInit, Op, OpenInput, OpenParams, Opener, Options, PlantedBug, ReplicaId, SwapId, VolumeId,
+    Config, ConfigNumber, ConfigVersion, EngineInstance, Epoch, HostId, Input, IoId, LegId, LegInit, Lineage, MetaInit,
+    Mirror, Op, OpenInput, OpenParams, Opener, Options, PlantedBug, ReplicaId, SwapId, VolumeId,
 };
 
 /// One step of time: longer than the lease, its margin and every other wait.
@@ -66,7 +66,7 @@ pub enum Choice {
 #[derive(Debug)]
 enum Job {
     Opening(Box<Opener>),
-    Serving(Box<Core>),
+    Serving(Box<Mirror>),
     Finished,
 }
 
@@ -181,7 +181,7 @@ struct Request {
 }
 
 enum Feed {
-    Core(usize, Input),
+    Mirror(usize, Input),
     Opener(usize, OpenInput),
 }
 

@@ -1,0 +1,5 @@
+//! Test doubles.
+
+pub mod arbiter;
+#[cfg(test)]
+pub(crate) mod data_plane;

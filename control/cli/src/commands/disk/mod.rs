@@ -1,0 +1,703 @@
+//! `addax disk ls|show|create|import|set-path|release|disable|enable|evict|remove`: commands for the disks of nodes.
+//!
+//! Each changes `spec.disks` of a Node, as `kubectl` can as well, and waits for what the node says to it.
+//!
+//! *When things fail.* A disk that is refused is told with the node's reason; what was written stays, so that the node
+//! uses it as soon as the reason is gone. `remove` takes it away. A refusal that was there before counts only when it is
+//! still there after [`LOOKED_AGAIN`].
+
+mod moves;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType, RemoteNamespace};
+use addax_api::replica::CONDITION_DELETION_BLOCKED;
+use addax_api::{Node, Replica, condition, name};
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Client, ResourceExt};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::removal::{Confirmation, Removal};
+use super::{api, api_error, because, explained, progress, wait_until};
+use crate::output::{self, Format};
+
+#[derive(Debug, Subcommand)]
+pub enum DiskVerb {
+    /// List the disks of all nodes, or of one.
+    #[command(alias = "list", after_help = "Example: addax disk ls --node node-1")]
+    Ls {
+        /// Only the disks of this node.
+        #[arg(long)]
+        node: Option<String>,
+    },
+    /// Show one disk: its conditions with their reasons, its replicas, and lvols of others.
+    #[command(after_help = "Example: addax disk show node-1 disk-1")]
+    Show {
+        #[command(flatten)]
+        disk: DiskName,
+    },
+    /// Add a disk and format it. A device that holds anything is refused; --force asks for its fingerprint first.
+    #[command(
+        alias = "add",
+        after_help = "Example: addax disk create node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1\n         addax disk create node-1 spare --file /var/lib/addax/spare --size 100GiB"
+    )]
+    Create {
+        #[command(flatten)]
+        disk: DiskName,
+        #[command(flatten)]
+        place: Place,
+        /// Size of a file that is made.
+        #[arg(long, value_parser = output::parse_size)]
+        size: Option<i64>,
+        /// Destroy what the device holds, after asking for its fingerprint.
+        #[arg(long)]
+        force: bool,
+        /// The fingerprint, instead of being asked for it.
+        #[arg(long, requires = "force", value_name = "FINGERPRINT")]
+        confirm: Option<String>,
+        #[command(flatten)]
+        more: More,
+    },
+    /// Add a disk that has an lvstore already, of Addax, of SPDK, of Longhorn v2 or of Mayastor. What is in it stays.
+    ///
+    /// If the disk was moved from another node or had another name, its replicas come with it. Its old entry is released and
+    /// removed if that node reports the disk as missing; otherwise run `addax disk release` first.
+    #[command(after_help = "Example: addax disk import node-1 old --block /dev/disk/by-id/nvme-SSD_S2")]
+    Import {
+        #[command(flatten)]
+        disk: DiskName,
+        #[command(flatten)]
+        place: Place,
+        #[command(flatten)]
+        more: More,
+    },
+    /// Change the path at which a node finds a disk. If another disk of the node has that path, the two swap their paths.
+    #[command(after_help = "Example: addax disk set-path node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1")]
+    SetPath {
+        #[command(flatten)]
+        disk: DiskName,
+        #[command(flatten)]
+        place: Place,
+        /// Seconds to wait until the disk is ready.
+        #[arg(long, default_value_t = 60)]
+        timeout: u64,
+    },
+    /// Close a disk so that it can be imported on another node or under another name. Its replicas stay on it.
+    ///
+    /// If the node is down, the disk is released without it. Make sure that such a node cannot write to the disk.
+    #[command(after_help = "Example: addax disk release node-1 ssd")]
+    Release {
+        #[command(flatten)]
+        disk: DiskName,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 60)]
+        timeout: u64,
+    },
+    /// Place no new replicas on a disk; those that are there stay.
+    #[command(after_help = "Example: addax disk disable node-1 ssd")]
+    Disable {
+        #[command(flatten)]
+        disk: DiskName,
+    },
+    /// Let replicas be placed on a disk again, and end its eviction.
+    #[command(after_help = "Example: addax disk enable node-1 ssd")]
+    Enable {
+        #[command(flatten)]
+        disk: DiskName,
+    },
+    /// Move all replicas of a disk to other disks, and place no new ones on it.
+    #[command(after_help = "Example: addax disk evict node-1 ssd --timeout 3600")]
+    Evict {
+        #[command(flatten)]
+        disk: DiskName,
+        /// Do not wait until the disk is empty.
+        #[arg(long)]
+        no_wait: bool,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 600)]
+        timeout: u64,
+    },
+    /// Forget a disk. Fails while replicas are on it, unless --force is given; its other contents stay.
+    #[command(
+        alias = "rm",
+        after_help = "Example: addax disk remove node-1 ssd\n         addax disk remove node-1 broken --force"
+    )]
+    Remove {
+        #[command(flatten)]
+        disk: DiskName,
+        /// Delete the replicas on the disk without moving them first. Lists the snapshots that would be lost, and asks.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 60)]
+        timeout: u64,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct DiskName {
+    /// Name of the node.
+    node: String,
+    /// Name of the disk on that node.
+    name: String,
+}
+
+#[derive(Debug, Args)]
+#[group(id = "place", required = true, multiple = false)]
+pub struct Place {
+    /// Absolute path of a file on the node.
+    #[arg(long, value_name = "PATH", group = "place")]
+    file: Option<String>,
+    /// Absolute path of a block device of the node, best one under /dev/disk/by-id.
+    #[arg(long, value_name = "PATH", group = "place")]
+    block: Option<String>,
+    /// A namespace of another machine: IP:PORT/NQN, or IP:PORT/NQN/NSID.
+    #[arg(long, value_name = "IP:PORT/NQN[/NSID]", group = "place", value_parser = parse_remote)]
+    nvme: Option<RemoteNamespace>,
+}
+
+#[derive(Debug, Args)]
+pub struct More {
+    /// Tag that volumes can ask for; may be repeated.
+    #[arg(long = "tag", value_name = "TAG")]
+    tags: Vec<String>,
+    /// Seconds to wait until the disk is ready.
+    #[arg(long, default_value_t = 120)]
+    timeout: u64,
+}
+
+fn parse_remote(text: &str) -> Result<RemoteNamespace, String> {
+    let refuse = || format!("{text:?} is not IP:PORT/NQN or IP:PORT/NQN/NSID");
+    let (address, rest) = text.split_once('/').ok_or_else(refuse)?;
+    let address: std::net::SocketAddr = address.parse().map_err(|_| refuse())?;
+    let (nqn, nsid) = match rest.rsplit_once('/') {
+        Some((nqn, nsid)) => (nqn, nsid.parse().map_err(|_| refuse())?),
+        None => (rest, 1),
+    };
+    if !nqn.starts_with("nqn.") || nsid == 0 || address.port() == 0 {
+        return Err(refuse());
+    }
+    Ok(RemoteNamespace { traddr: address.ip().to_string(), trsvcid: address.port(), nqn: nqn.to_owned(), nsid })
+}
+
+impl Place {
+    fn spec(self) -> Result<DiskSpec> {
+        let local = |type_: DiskType, option: &str, path: String| {
+            ensure!(path.starts_with('/'), "--{option} {path}: an absolute path is needed");
+            Ok(DiskSpec { path, ..DiskSpec::of(type_) })
+        };
+        match (self.file, self.block, self.nvme) {
+            (Some(path), ..) => local(DiskType::File, "file", path),
+            (_, Some(path), _) => local(DiskType::Block, "block", path),
+            (.., nvme) => Ok(DiskSpec { nvme, ..DiskSpec::of(DiskType::Nvme) }),
+        }
+    }
+}
+
+/// A disk as programs get it.
+#[derive(Debug, Clone, Serialize)]
+struct Disk {
+    node: String,
+    name: String,
+    /// None of a disk that is being removed.
+    spec: Option<DiskSpec>,
+    status: DiskStatus,
+}
+
+pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -> Result<()> {
+    match verb {
+        DiskVerb::Ls { node } => list(client, node, format).await,
+        DiskVerb::Show { disk } => show(&find(client, &disk).await?, format),
+        DiskVerb::Create { disk, place, size, force, confirm, more } => {
+            let mut spec = place.spec()?;
+            ensure!(size.is_none() || spec.type_ == DiskType::File, "--size: only a file is made with a size");
+            (spec.create, spec.size, spec.tags) = (true, size.unwrap_or(0), more.tags);
+            let before = add(client, &disk, &spec).await?;
+            let limit = Duration::from_secs(more.timeout);
+            let bar = progress(quiet, format!("{}/{}: being formatted", disk.node, disk.name));
+            // A fingerprint that is no longer that of the device permits nothing, so an old refusal will do for it.
+            let before = before.filter(|_| confirm.is_none());
+            let mut ready = wait_ready(client, &disk, before.as_ref(), limit).await;
+            if let (Err(refused), true) = (&ready, force)
+                && !refused.fingerprint.is_empty()
+            {
+                let refused = refused.clone();
+                bar.suspend(|| permit(&disk, &refused, confirm))?;
+                patch(client, &disk, json!({ "erase": refused.fingerprint })).await?;
+                ready = wait_ready(client, &disk, Some(&refused), limit).await;
+            }
+            bar.finish_and_clear();
+            ready?;
+            print_one(client, &disk, format).await
+        }
+        DiskVerb::Import { disk, place, more } => {
+            let spec = DiskSpec { tags: more.tags, ..place.spec()? };
+            let bar = progress(quiet, format!("{}/{}: being imported", disk.node, disk.name));
+            moves::import(client, &disk, &spec, Duration::from_secs(more.timeout)).await?;
+            bar.finish_and_clear();
+            print_one(client, &disk, format).await
+        }
+        DiskVerb::SetPath { disk, place, timeout } => {
+            let bar = progress(quiet, format!("{}/{}: being opened at its new path", disk.node, disk.name));
+            moves::set_path(client, &disk, &place.spec()?, Duration::from_secs(timeout)).await?;
+            bar.finish_and_clear();
+            print_one(client, &disk, format).await
+        }
+        DiskVerb::Release { disk, timeout } => {
+            let bar = progress(quiet, format!("{}/{}: being released", disk.node, disk.name));
+            moves::release(client, &disk, Duration::from_secs(timeout)).await?;
+            bar.finish_and_clear();
+            print_one(client, &disk, format).await
+        }
+        DiskVerb::Disable { disk } => change(client, &disk, json!({ "allowScheduling": false }), format).await,
+        DiskVerb::Enable { disk } => {
+            change(client, &disk, json!({ "allowScheduling": true, "evictionRequested": null }), format).await
+        }
+        DiskVerb::Evict { disk, no_wait, timeout } => {
+            find_declared(client, &disk).await?;
+            patch(client, &disk, json!({ "allowScheduling": false, "evictionRequested": true })).await?;
+            wait_shown(client, &disk.node, Some(&disk.name)).await;
+            if !no_wait {
+                let bar = progress(quiet, format!("{}/{}: its replicas are being moved", disk.node, disk.name));
+                wait_empty(client, &disk.node, Some(&disk.name), Duration::from_secs(timeout)).await?;
+                bar.finish_and_clear();
+            }
+            print_one(client, &disk, format).await
+        }
+        DiskVerb::Remove { disk, force, confirmation, timeout } => {
+            let limit = Duration::from_secs(timeout);
+            if force {
+                delete_replicas(client, &disk, confirmation, limit, format).await?;
+            }
+            remove(client, &disk, limit).await
+        }
+    }
+}
+
+// --- reading ---
+
+async fn find(client: &Client, disk: &DiskName) -> Result<Disk> {
+    let node = api::<Node>(client).get_opt(&disk.node).await.map_err(api_error)?;
+    let node = node.with_context(|| format!("node {:?} does not exist", disk.node))?;
+    disk_of(&node, &disk.name).with_context(|| format!("node {} has no disk {:?}", disk.node, disk.name))
+}
+
+/// As [`find`], refusing one that is being removed.
+async fn find_declared(client: &Client, disk: &DiskName) -> Result<Disk> {
+    let found = find(client, disk).await?;
+    ensure!(found.spec.is_some(), "disk {:?} of node {} is being removed", disk.name, disk.node);
+    Ok(found)
+}
+
+/// A disk of the spec, or one that the node has not forgotten yet.
+fn disk_of(node: &Node, name: &str) -> Option<Disk> {
+    let spec = node.spec.disks.get(name).cloned();
+    let status = node.status.as_ref().and_then(|status| status.disk_status.get(name)).cloned();
+    if spec.is_none() && status.is_none() {
+        return None;
+    }
+    Some(Disk { node: node.name_any(), name: name.to_owned(), spec, status: status.unwrap_or_default() })
+}
+
+fn disks_of(node: &Node) -> Vec<Disk> {
+    let known = node.status.iter().flat_map(|status| status.disk_status.keys());
+    let names: BTreeSet<&String> = node.spec.disks.keys().chain(known).collect();
+    names.into_iter().filter_map(|name| disk_of(node, name)).collect()
+}
+
+async fn list(client: &Client, node: Option<String>, format: Format) -> Result<()> {
+    let nodes = match node {
+        Some(name) => {
+            let found = api::<Node>(client).get_opt(&name).await.map_err(api_error)?;
+            vec![found.with_context(|| format!("node {name:?} does not exist"))?]
+        }
+        None => api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?.items,
+    };
+    let disks: Vec<Disk> = nodes.iter().flat_map(disks_of).collect();
+    output::print(format, &HEADER, &disks, row)
+}
+
+const HEADER: [&str; 11] =
+    ["node", "disk", "type", "place", "ready", "schedulable", "size", "free", "scheduled", "others", "replicas"];
+
+fn row(disk: &Disk) -> Vec<String> {
+    let status = &disk.status;
+    vec![
+        disk.node.clone(),
+        disk.name.clone(),
+        disk.spec.as_ref().map_or("-", |spec| spec.type_.as_str()).to_owned(),
+        disk.spec.as_ref().map_or("-".to_owned(), DiskSpec::place),
+        reason(status, CONDITION_READY),
+        reason(status, CONDITION_SCHEDULABLE),
+        output::bytes(status.storage_maximum),
+        output::bytes(status.storage_available),
+        output::bytes(status.storage_scheduled),
+        output::bytes(status.storage_unmanaged),
+        status.scheduled_replicas.len().to_string(),
+    ]
+}
+
+/// `true`, or the reason why not.
+pub fn reason(status: &DiskStatus, type_: &str) -> String {
+    match condition::get(&status.conditions, type_) {
+        None => "unknown".to_owned(),
+        Some(_) if condition::is_true(&status.conditions, type_) => "true".to_owned(),
+        Some(condition) => condition.reason.clone(),
+    }
+}
+
+fn show(disk: &Disk, format: Format) -> Result<()> {
+    output::print(format, &HEADER, std::slice::from_ref(disk), row)?;
+    if format != Format::Table {
+        return Ok(());
+    }
+    let status = &disk.status;
+    if !status.disk_uuid.is_empty() {
+        println!(
+            "\nlvstore: {} ({}), clusters of {}",
+            status.lvstore,
+            status.disk_uuid,
+            output::bytes(status.cluster_size)
+        );
+    }
+    if !status.disk_uuid.is_empty() {
+        println!("used: {}", output::bytes(status.storage_used));
+    }
+    if let Some(space) = status.file_system {
+        println!("file system: {} free of {}", output::bytes(space.available), output::bytes(space.size));
+    }
+    if !status.device.is_empty() {
+        println!("device: {}", status.device);
+    }
+    if !status.fingerprint.is_empty() {
+        println!("fingerprint of what it holds: {}", status.fingerprint);
+    }
+    for condition in &status.conditions {
+        println!("{}: {:?} ({}) {}", condition.type_, condition.status, condition.reason, condition.message);
+    }
+    if status.storage_snapshots > 0 {
+        println!("snapshots: {}", output::bytes(status.storage_snapshots));
+    }
+    if status.no_overcommit {
+        println!("its data plane reports a full disk as a broken one: no more is promised than there is");
+    }
+    for (replica, size) in &status.scheduled_replicas {
+        println!("replica {replica}: {}", output::bytes(*size));
+    }
+    for (lvol, seen) in &status.unmanaged {
+        println!("unmanaged lvol {lvol} ({}): {}", seen.uuid, output::bytes(seen.size));
+    }
+    if !status.unmanaged.is_empty() {
+        println!("`addax volume adopt NAME --lvol {}/{}/LVOL` turns an lvol into a volume", disk.node, disk.name);
+    }
+    Ok(())
+}
+
+async fn print_one(client: &Client, disk: &DiskName, format: Format) -> Result<()> {
+    output::print(format, &HEADER, &[find(client, disk).await?], row)
+}
+
+// --- changing ---
+
+async fn patch(client: &Client, disk: &DiskName, spec: Value) -> Result<()> {
+    let patch = json!({ "spec": { "disks": { disk.name.as_str(): spec } } });
+    let nodes = api::<Node>(client);
+    nodes.patch(&disk.node, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
+    Ok(())
+}
+
+async fn change(client: &Client, disk: &DiskName, spec: Value, format: Format) -> Result<()> {
+    find_declared(client, disk).await?;
+    patch(client, disk, spec).await?;
+    wait_shown(client, &disk.node, Some(&disk.name)).await;
+    print_one(client, disk, format).await
+}
+
+/// Declares a disk, or goes on where it was left; the refusal that stood there.
+async fn add(client: &Client, disk: &DiskName, spec: &DiskSpec) -> Result<Option<Refused>> {
+    name::validate_label("disk name", &disk.name, name::MAX_LABEL)?;
+    let node = api::<Node>(client).get_opt(&disk.node).await.map_err(api_error)?;
+    let node = node.with_context(|| format!("node {:?} does not exist", disk.node))?;
+    let there = disk_of(&node, &disk.name);
+    patch(client, disk, addition(there.as_ref(), disk, spec)?).await?;
+    Ok(there.and_then(|there| refusal(&there.status)))
+}
+
+/// What is to be written to declare a disk of which this is there already.
+fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Value> {
+    let mut value = serde_json::to_value(spec)?;
+    let Some((old, status)) = there.and_then(|there| Some((there.spec.as_ref()?, &there.status))) else {
+        return Ok(value);
+    };
+    let (node, name) = (&disk.node, &disk.name);
+    let is_same = (old.type_, old.place()) == (spec.type_, spec.place());
+    ensure!(is_same, "node {node} has a disk {name:?} already, on {}; `addax disk set-path` changes that", old.place());
+    // Nothing is lost by another mind as long as it holds nothing that is known.
+    ensure!(
+        old.create == spec.create || status.disk_uuid.is_empty(),
+        "disk {name:?} of node {node} was added by `{}` and is known by its lvstore {}: `addax disk remove {node} {name}` first",
+        if old.create { "disk create" } else { "disk import" },
+        status.disk_uuid
+    );
+    if old.create && !spec.create {
+        (value["create"], value["erase"], value["size"]) = (Value::Bool(false), Value::Null, Value::Null);
+    }
+    Ok(value)
+}
+
+/// Asks a person for the fingerprint, or takes the one given.
+fn permit(disk: &DiskName, refused: &Refused, given: Option<String>) -> Result<()> {
+    let fingerprint = &refused.fingerprint;
+    let typed = match given {
+        Some(given) => given,
+        None => {
+            // Not where the result goes, which a program may be reading.
+            eprintln!("{}/{}: {}", disk.node, disk.name, refused.message);
+            crate::commands::prompt(&format!("Everything on it will be destroyed. Type {fingerprint} to go on: "))?
+        }
+    };
+    ensure!(
+        typed == *fingerprint,
+        "{typed:?} is not {fingerprint}, the fingerprint of what the disk holds: nothing was destroyed"
+    );
+    Ok(())
+}
+
+/// Why a disk cannot be used.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Refused {
+    reason: String,
+    message: String,
+    fingerprint: String,
+}
+
+impl std::fmt::Display for Refused {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.reason, self.message)
+    }
+}
+
+impl std::error::Error for Refused {}
+
+/// By then a node has looked again at a disk that it refused.
+const LOOKED_AGAIN: Duration = Duration::from_secs(15);
+
+/// Why a disk is not ready, unless that passes by itself.
+fn refusal(status: &DiskStatus) -> Option<Refused> {
+    status.failure().map(|ready| Refused {
+        reason: ready.reason.clone(),
+        message: ready.message.clone(),
+        fingerprint: status.fingerprint.clone(),
+    })
+}
+
+/// What waiting for a disk has come to; `is_fresh`: what stands there may still be of before.
+fn outcome(status: &DiskStatus, before: Option<&Refused>, is_fresh: bool) -> Option<Result<(), Refused>> {
+    if condition::is_true(&status.conditions, CONDITION_READY) {
+        return Some(Ok(()));
+    }
+    let refused = refusal(status)?;
+    (!is_fresh || before != Some(&refused)).then_some(Err(refused))
+}
+
+async fn wait_ready(
+    client: &Client,
+    disk: &DiskName,
+    before: Option<&Refused>,
+    limit: Duration,
+) -> Result<(), Refused> {
+    let nodes = api::<Node>(client);
+    let since = tokio::time::Instant::now();
+    let waited = wait_until(&nodes, &disk.node, limit, "ready", |node| {
+        outcome(&disk_of(node?, &disk.name)?.status, before, since.elapsed() < LOOKED_AGAIN)
+    });
+    let late = |error: anyhow::Error| Refused {
+        reason: "Late".to_owned(),
+        message: format!("{error:#}"),
+        fingerprint: String::new(),
+    };
+    waited.await.map_err(late)?
+}
+
+/// Waits a moment until the status of that disk of the node, or of the node, tells what its spec says of scheduling: what is printed
+/// next would else be of before. The change itself holds without that.
+pub(super) async fn wait_shown(client: &Client, node: &str, disk: Option<&str>) {
+    let is_behind = |node: &Node| {
+        let status = node.status.as_ref()?;
+        let (allowed, evicts, conditions) = match disk {
+            None => (node.spec.allow_scheduling, node.spec.eviction_requested, &status.conditions),
+            Some(disk) => {
+                let spec = node.spec.disks.get(disk)?;
+                (spec.allow_scheduling, spec.eviction_requested, &status.disk_status.get(disk)?.conditions)
+            }
+        };
+        Some(match condition::get(conditions, CONDITION_SCHEDULABLE)?.reason.as_str() {
+            "Schedulable" => !allowed,
+            "Disabled" => allowed || evicts,
+            "Evicting" => allowed || !evicts,
+            _ => false,
+        })
+    };
+    let (nodes, shown) =
+        (api::<Node>(client), |node: Option<&Node>| (node.and_then(is_behind) != Some(true)).then_some(()));
+    if let Err(error) = wait_until(&nodes, node, LOOKED_AGAIN, "shown by a manager", shown).await {
+        eprintln!("the change is made; {error:#}");
+    }
+}
+
+/// Waits until no copy is on that disk of the node, or on any.
+pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, limit: Duration) -> Result<()> {
+    let (nodes, mut left) = (api::<Node>(client), Vec::new());
+    let waited = wait_until(&nodes, node, limit, "empty", |node| {
+        let disks = disks_of(node?).into_iter().filter(|found| disk.is_none_or(|disk| found.name == disk));
+        left = disks.flat_map(|found| found.status.scheduled_replicas.into_keys()).collect();
+        left.is_empty().then_some(())
+    });
+    let Err(error) = waited.await else { return Ok(()) };
+    let mut why = Vec::new();
+    for replica in left.iter().take(EXPLAINED_MAX) {
+        why.push(format!("\n  {replica}: {}", why_not_moved(client, replica).await));
+    }
+    bail!("{error:#}; replicas left: {}{}", left.len(), why.concat())
+}
+
+/// How many of the replicas that are left on a disk are explained.
+const EXPLAINED_MAX: usize = 20;
+
+/// Why a replica is still on its disk, according to its own conditions or its volume's.
+async fn why_not_moved(client: &Client, replica: &str) -> String {
+    let found = api::<Replica>(client).get_opt(replica).await.ok().flatten();
+    let Some(found) = found else { return "being removed".to_owned() };
+    let (_, blocked) = explained(&found.status.unwrap_or_default().conditions, CONDITION_DELETION_BLOCKED);
+    if !blocked.is_empty() {
+        return blocked;
+    }
+    let volume = api::<addax_api::Volume>(client).get_opt(&found.spec.volume_name).await.ok().flatten();
+    volume.as_ref().and_then(addax_plan::model::predicates::removal_obstacle).unwrap_or("being moved").to_owned()
+}
+
+/// Deletes the replicas of a disk after the user has confirmed what that loses.
+async fn delete_replicas(
+    client: &Client,
+    disk: &DiskName,
+    given: Confirmation,
+    limit: Duration,
+    format: Format,
+) -> Result<()> {
+    if find(client, disk).await?.status.scheduled_replicas.is_empty() {
+        return Ok(());
+    }
+    let removal = Removal::of(client, &disk.node, Some(&disk.name)).await?;
+    removal.print(format)?;
+    let stranded = removal.stranded();
+    ensure!(stranded.is_empty(), "disk {}/{} was not removed: {}", disk.node, disk.name, stranded.join("; "));
+    removal.confirm("disk", &disk.name, given)?;
+    patch(client, disk, json!({ "allowScheduling": false })).await?;
+    removal.delete_replicas(client).await?;
+    wait_empty(client, &disk.node, Some(&disk.name), limit).await
+}
+
+async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()> {
+    let found = find(client, disk).await?;
+    if !found.status.scheduled_replicas.is_empty() {
+        let count = found.status.scheduled_replicas.len();
+        let (node, name) = (&disk.node, &disk.name);
+        bail!(
+            "{count} replicas are on {node}/{name}: `addax disk evict {node} {name}` moves them elsewhere; if the disk is lost, add --force"
+        );
+    }
+    // One that is being removed already is only waited for.
+    if found.spec.is_some() {
+        // Nothing may be placed on it between the look and the removal.
+        patch(client, disk, json!({ "allowScheduling": false })).await?;
+        patch(client, disk, Value::Null).await?;
+    }
+    let mut why = String::new();
+    let waited = wait_until(&api::<Node>(client), &disk.node, limit, "forgotten", |node| {
+        let Some(left) = node?.status.as_ref()?.disk_status.get(&disk.name) else { return Some(()) };
+        why = explained(&left.conditions, CONDITION_READY).1;
+        None
+    })
+    .await;
+    waited.map_err(|error| because(error, Some(&why)))
+}
+
+#[cfg(test)]
+mod tests {
+    use addax_api::node::{DISK_FOUND, DISK_REMOVING};
+
+    use super::*;
+    use jiff::Timestamp;
+
+    #[test]
+    fn remote_namespaces_are_read() {
+        let at = parse_remote("10.0.0.1:4420/nqn.2016-06.io.spdk:disk").unwrap();
+        assert_eq!((at.traddr.as_str(), at.trsvcid, at.nsid), ("10.0.0.1", 4420, 1));
+        let at = parse_remote("[fd00::1]:4420/nqn.2016-06.io.spdk:disk/7").unwrap();
+        assert_eq!((at.traddr.as_str(), at.nqn.as_str(), at.nsid), ("fd00::1", "nqn.2016-06.io.spdk:disk", 7));
+        for bad in ["10.0.0.1/nqn.x", "host:1/nqn.x", "10.0.0.1:0/nqn.x", "10.0.0.1:1/x", "10.0.0.1:1/nqn.x/0"] {
+            assert!(parse_remote(bad).unwrap_err().contains("IP:PORT"), "{bad}");
+        }
+    }
+
+    fn refused(reason: &str, fingerprint: &str) -> DiskStatus {
+        let mut status = DiskStatus { fingerprint: fingerprint.to_owned(), ..DiskStatus::default() };
+        condition::set(
+            &mut status.conditions,
+            CONDITION_READY,
+            false,
+            reason,
+            "it holds a swap area",
+            Timestamp::UNIX_EPOCH,
+        );
+        status
+    }
+
+    #[test]
+    fn an_old_refusal_is_no_answer() {
+        let (old, new) = (refused("NotEmpty", "abc"), refused("NotEmpty", "abd"));
+        let before = refusal(&old);
+        assert_eq!(before.as_ref().map(|refused| refused.fingerprint.as_str()), Some("abc"));
+        assert_eq!(outcome(&old, before.as_ref(), true), None);
+        assert!(matches!(outcome(&old, before.as_ref(), false), Some(Err(_))));
+        assert!(matches!(outcome(&new, before.as_ref(), true), Some(Err(refused)) if refused.fingerprint == "abd"));
+        assert!(matches!(outcome(&old, None, true), Some(Err(_))));
+        for passing in ["Formatting", DISK_FOUND, DISK_REMOVING] {
+            assert_eq!(outcome(&refused(passing, ""), None, false), None);
+        }
+    }
+
+    #[test]
+    fn what_is_not_known_yet_can_be_imported_instead_of_made() {
+        let name = DiskName { node: "n".to_owned(), name: "d".to_owned() };
+        let made = DiskSpec { erase: "abc".to_owned(), ..DiskSpec::file("/x", 4096) };
+        let import = DiskSpec { path: "/x".to_owned(), ..DiskSpec::of(DiskType::File) };
+        let there = |status| Disk { node: "n".to_owned(), name: "d".to_owned(), spec: Some(made.clone()), status };
+        let value = addition(Some(&there(DiskStatus::default())), &name, &import).unwrap();
+        assert_eq!((&value["create"], &value["erase"], &value["size"]), (&json!(false), &Value::Null, &Value::Null));
+        let known = DiskStatus { disk_uuid: "u".to_owned(), ..DiskStatus::default() };
+        let error = addition(Some(&there(known.clone())), &name, &import).unwrap_err().to_string();
+        assert!(error.contains("`disk create`") && error.contains("disk remove n d"), "{error}");
+        addition(Some(&there(known)), &name, &made).unwrap();
+        let elsewhere = DiskSpec { path: "/y".to_owned(), ..import };
+        let error = addition(Some(&there(DiskStatus::default())), &name, &elsewhere).unwrap_err().to_string();
+        assert!(error.contains("on /x"), "{error}");
+    }
+
+    #[test]
+    fn a_disk_that_is_being_removed_is_listed() {
+        let mut node = Node::new("n", addax_api::NodeSpec::default());
+        node.spec.disks.insert("a".to_owned(), DiskSpec::file("/a", 0));
+        let status = node.status.get_or_insert_default();
+        status.disk_status.insert("b".to_owned(), refused(DISK_REMOVING, ""));
+        let rows: Vec<Vec<String>> = disks_of(&node).iter().map(row).collect();
+        assert_eq!(rows.iter().map(|row| row[1].as_str()).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!((rows[0][3].as_str(), rows[1][3].as_str(), rows[1][4].as_str()), ("/a", "-", DISK_REMOVING));
+    }
+}

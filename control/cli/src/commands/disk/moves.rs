@@ -1,0 +1,178 @@
+//! `addax disk import|set-path|release`: disks that appear under another path, name or node.
+//!
+//! *Invariants.* An import releases another entry only if that entry's node reports that its disk is not at its place. The disk of
+//! a node that is down, or that still uses it, is released only by the operator.
+
+use std::time::Duration;
+
+use addax_api::node::{CONDITION_READY, DISK_DUPLICATE, DISK_RELEASED, DISK_REPLACED, DISK_UNLINKED, DiskSpec};
+use addax_api::{Node, condition};
+use anyhow::{Context, Result, bail};
+use kube::Client;
+use kube::api::{ListParams, Patch, PatchParams};
+use serde_json::{Value, json};
+
+use super::{Disk, DiskName, add, disk_of, disks_of, find, find_declared, patch, refusal, remove, wait_ready};
+use crate::commands::{api, api_error, explained, wait_until};
+
+/// Reasons with which a node reports that a disk is not at its place.
+const ABSENT: [&str; 4] = ["DeviceMissing", "DiskChanged", "DeviceChanged", "WrongKind"];
+
+impl Disk {
+    fn name(&self) -> DiskName {
+        DiskName { node: self.node.clone(), name: self.name.clone() }
+    }
+
+    fn is(&self, name: &DiskName) -> bool {
+        (&self.node, &self.name) == (&name.node, &name.name)
+    }
+
+    fn is_absent(&self) -> bool {
+        refusal(&self.status).is_some_and(|refused| ABSENT.contains(&refused.reason.as_str()))
+    }
+
+    /// Whether the disk is not at its place, even if it is still open.
+    fn has_moved(&self) -> bool {
+        let is_detached = |reason: &str| [DISK_UNLINKED, DISK_REPLACED].contains(&reason);
+        self.is_absent() || refusal(&self.status).is_some_and(|refused| is_detached(&refused.reason))
+    }
+
+    fn is_released(&self) -> bool {
+        self.spec.as_ref().is_some_and(|spec| spec.released)
+    }
+
+    fn is_at(&self, node: &str, place: &DiskSpec) -> bool {
+        self.node == node && self.spec.as_ref().is_some_and(|spec| !spec.released && spec.place() == place.place())
+    }
+}
+
+async fn all_disks(client: &Client) -> Result<Vec<Disk>> {
+    let nodes = api::<Node>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    Ok(nodes.iter().flat_map(disks_of).collect())
+}
+
+/// The merge patch that gives a disk the place of `spec`. Nothing is formatted at a new place.
+fn place_patch(spec: &DiskSpec) -> Value {
+    let path = Some(&spec.path).filter(|path| !path.is_empty());
+    json!({"type": spec.type_, "path": path, "nvme": spec.nvme, "size": null, "create": null, "erase": null, "device": null})
+}
+
+/// Adds a disk that has an lvstore, and takes it over from the entry that had it before.
+pub(super) async fn import(client: &Client, disk: &DiskName, spec: &DiskSpec, limit: Duration) -> Result<()> {
+    let before = all_disks(client).await?;
+    let own = before.iter().find(|other| other.is(disk) && other.spec.is_some());
+    if own.is_some_and(|own| !own.is_released() && !own.is_at(&disk.node, spec)) {
+        return set_path(client, disk, spec, limit).await;
+    }
+    let displaced = before.iter().find(|other| other.is_at(&disk.node, spec) && other.is_absent());
+    // A disk that is merely missing at its own path is waited for, and keeps its claim.
+    let displaced = displaced.filter(|other| !other.is(disk) || !other.status.found_uuid.is_empty());
+    if let Some(displaced) = displaced {
+        release(client, &displaced.name(), limit).await?;
+    }
+    let refused = match own.filter(|own| own.is_released() || displaced.is_some_and(|other| other.is(disk))) {
+        Some(_) => {
+            let mut declared = place_patch(spec);
+            declared["released"] = Value::Null;
+            patch(client, disk, declared).await?;
+            refusal(&find(client, disk).await?.status).filter(|refused| refused.reason == DISK_RELEASED)
+        }
+        None => add(client, disk, spec).await?,
+    };
+    if let Err(refused) = wait_ready(client, disk, refused.as_ref(), limit).await {
+        let (uuid, disks) = (find(client, disk).await?.status.found_uuid, all_disks(client).await?);
+        let holds =
+            |other: &&Disk| refused.reason == DISK_DUPLICATE && !uuid.is_empty() && other.status.disk_uuid == uuid;
+        let Some(holder) = disks.iter().find(holds).filter(|holder| holder.is_absent()) else {
+            return Err(refused.into());
+        };
+        release(client, &holder.name(), limit).await?;
+        wait_ready(client, disk, Some(&refused), limit).await?;
+    }
+    remove_vacated(client, disk, &before, limit).await
+}
+
+/// Waits for the replicas that follow an imported disk, and removes the entry that the disk had `before`.
+async fn remove_vacated(client: &Client, disk: &DiskName, before: &[Disk], limit: Duration) -> Result<()> {
+    let uuid = find(client, disk).await?.status.disk_uuid;
+    let replicas = api::<addax_api::Replica>(client).list(&ListParams::default()).await.map_err(api_error)?;
+    let followers: Vec<_> =
+        replicas.iter().filter(|one| one.status.as_ref().is_some_and(|s| s.disk_uuid == uuid)).collect();
+    for old in all_disks(client).await?.iter().filter(|old| old.is_released()) {
+        let follows = |name: &String| followers.iter().any(|replica| replica.metadata.name.as_ref() == Some(name));
+        let had_it = |was: &Disk| was.status.disk_uuid == uuid || was.status.scheduled_replicas.keys().any(follows);
+        if before.iter().any(|was| was.is(&old.name()) && had_it(was))
+            && old.status.scheduled_replicas.keys().all(follows)
+        {
+            let is_empty =
+                |node: Option<&Node>| disk_of(node?, &old.name)?.status.scheduled_replicas.is_empty().then_some(());
+            let vacated = wait_until(&api::<Node>(client), &old.node, limit, "left by its replicas", is_empty).await;
+            vacated
+                .with_context(|| format!("the disk was imported, but its old entry {}/{} stays", old.node, old.name))?;
+            remove(client, &old.name(), limit).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Changes the place of a disk. The spec is restored if the node keeps using the disk at its old place.
+pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec, limit: Duration) -> Result<()> {
+    let found = find_declared(client, disk).await?;
+    if found.is_released() {
+        bail!("disk {}/{} is released; `addax disk import` adds it again", disk.node, disk.name);
+    }
+    let old = found.spec.clone().unwrap_or_else(|| place.clone());
+    let other = all_disks(client).await?.into_iter().find(|other| !other.is(disk) && other.is_at(&disk.node, place));
+    if let Some(other) = other.as_ref().filter(|other| !other.has_moved()) {
+        bail!("{} is the path of disk {}/{}, which has not moved", place.place(), other.node, other.name);
+    }
+    let nodes = api::<Node>(client);
+    let assign = async |own: &DiskSpec, theirs: &DiskSpec| {
+        let mut disks = json!({ disk.name.as_str(): place_patch(own) });
+        other.iter().for_each(|other| disks[&other.name] = place_patch(theirs));
+        let patch = Patch::Merge(json!({"spec": {"disks": disks}}));
+        nodes.patch(&disk.node, &PatchParams::default(), &patch).await.map_err(api_error)
+    };
+    assign(place, &old).await?;
+    let before = explained(&found.status.conditions, CONDITION_READY).1;
+    let accepted = wait_until(&nodes, &disk.node, limit, "updated by its agent", |node| {
+        let status = disk_of(node?, &disk.name)?.status;
+        let message = explained(&status.conditions, CONDITION_READY).1;
+        let is_rejected = message != before && message.contains("the last change was refused");
+        (status.place == place.place()).then_some(Ok(())).or(is_rejected.then_some(Err(message)))
+    });
+    if let Err(why) = accepted.await? {
+        assign(&old, place).await?;
+        bail!("the path of disk {}/{} was not changed: {why}", disk.node, disk.name);
+    }
+    let ready = wait_ready(client, disk, refusal(&found.status).as_ref(), limit).await;
+    ready.with_context(|| format!("disk {}/{} has its new path, but is not ready", disk.node, disk.name))
+}
+
+/// Releases a disk, and waits until its node has given up the lvstore. A release that an attached volume blocks is withdrawn.
+pub(super) async fn release(client: &Client, disk: &DiskName, limit: Duration) -> Result<()> {
+    find_declared(client, disk).await?;
+    patch(client, disk, json!({"released": true})).await?;
+    let (nodes, mut ready) = (api::<Node>(client), None);
+    let released = wait_until(&nodes, &disk.node, limit, "released", |node| {
+        ready = condition::get(&disk_of(node?, &disk.name)?.status.conditions, CONDITION_READY).cloned();
+        ready
+            .as_ref()
+            .filter(|ready| ready.reason == DISK_RELEASED || ready.message.starts_with("the release waits"))
+            .map(drop)
+    });
+    let outcome = released.await;
+    match ready {
+        Some(ready) if ready.reason == DISK_RELEASED => Ok(()),
+        Some(ready) if ready.status == true.into() && outcome.is_ok() => {
+            patch(client, disk, json!({"released": null})).await?;
+            bail!(
+                "disk {}/{} was not released: {}",
+                disk.node,
+                disk.name,
+                ready.message.trim_start_matches("the release waits, because ")
+            )
+        }
+        ready => outcome.with_context(|| ready.map(|ready| ready.message).unwrap_or_default()),
+    }
+}

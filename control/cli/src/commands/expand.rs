@@ -1,0 +1,93 @@
+//! `addax volume expand`: wants a larger volume, and waits until hosts see it.
+//!
+//! *Invariant.* A size that cannot be, or for which a disk has no room, is refused before anything is changed.
+
+use std::time::Duration;
+
+use addax_api::volume::CONDITION_EXPANDED;
+use addax_api::{Volume, condition};
+use anyhow::{Context, Result, bail};
+use indicatif::ProgressBar;
+use kube::Client;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+
+use super::{api, api_error, because, capacity, wait_until};
+use crate::output::bytes;
+
+/// Requests the size and waits until the volume has it.
+pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar: &ProgressBar) -> Result<()> {
+    let volumes = api::<Volume>(client);
+    let found = volumes.get_opt(volume).await.map_err(api_error)?;
+    let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
+    check(volume, &found, size)?;
+    capacity::require_growth(client, volume, size).await?;
+    if found.spec.size != size {
+        let patch = Patch::Merge(json!({ "spec": { "size": size } }));
+        volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
+    }
+    let mut last = String::new();
+    let what = format!("{} large", bytes(size));
+    let waited = wait_until(&volumes, volume, limit, &what, |found| {
+        let status = found?.status.as_ref()?;
+        if status.config.as_ref().is_some_and(|config| config.size >= size) {
+            return Some(());
+        }
+        let held = condition::get(&status.conditions, CONDITION_EXPANDED)?;
+        if held.message != last {
+            last.clone_from(&held.message);
+            bar.set_message(format!("{volume}: {last}"));
+        }
+        None
+    });
+    let waited = waited.await;
+    waited.map_err(|error| because(error, Some(&last)).context("the expansion is still pending"))
+}
+
+/// Refuses what is not larger than the volume is.
+fn check(name: &str, volume: &Volume, size: i64) -> Result<()> {
+    if volume.metadata.deletion_timestamp.is_some() {
+        bail!("volume {name} is being removed");
+    }
+    let Some(config) = volume.status.as_ref().and_then(|status| status.config.as_ref()) else {
+        bail!("volume {name} is still being created");
+    };
+    let has = config.size;
+    if size < has {
+        bail!("size {}: volume {name} has {} and cannot shrink", bytes(size), bytes(has));
+    }
+    // Taking back a size that it does not have yet is fine.
+    if size == has && volume.spec.size == has {
+        bail!("size {}: volume {name} has that already; more is required", bytes(size));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use addax_api::{VolumeConfig, VolumeSpec, VolumeStatus};
+
+    #[test]
+    fn only_what_is_larger_is_wanted_and_a_wish_can_be_taken_back() {
+        let volume = |spec: i64, has: i64| {
+            let config = Some(VolumeConfig { size: has, ..VolumeConfig::default() });
+            let mut volume = Volume::new("v", VolumeSpec::with_size(spec));
+            volume.status = Some(VolumeStatus { config, ..VolumeStatus::default() });
+            volume
+        };
+        for (spec, has, size, said) in [
+            (4 << 20, 4 << 20, 4 << 20, "4 MiB: volume v has that already"),
+            (4 << 20, 4 << 20, 3 << 20, "has 4 MiB and cannot shrink"),
+            (9 << 20, 4 << 20, 3 << 20, "cannot shrink"),
+        ] {
+            let refused = check("v", &volume(spec, has), size).unwrap_err().to_string();
+            assert!(refused.contains(said), "{refused}");
+        }
+        for (spec, has, size) in [(4, 4, 5), (9, 4, 9), (9, 4, 5), (9, 4, 4)] {
+            check("v", &volume(spec << 20, has << 20), size << 20).unwrap();
+        }
+        let unmade = Volume::new("v", VolumeSpec::with_size(1 << 20));
+        assert!(check("v", &unmade, 2 << 20).unwrap_err().to_string().contains("still being created"));
+    }
+}

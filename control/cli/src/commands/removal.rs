@@ -1,0 +1,172 @@
+//! Forced removal of a node or a disk: lists what would be lost, asks, and deletes the replicas (rule 26).
+//!
+//! *Invariants.* Nothing changes before the user has confirmed. The last in-sync replica of a volume is never deleted here: the
+//! user decides whether to delete that volume or to force it open.
+//!
+//! *When things fail.* Every step can be repeated, so running the command again continues the removal.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_api::node::{CONDITION_READY, NODE_MANAGER_DOWN};
+use addax_api::replica::CONDITION_DELETION_BLOCKED;
+use addax_api::{Node, Replica, Volume, condition};
+use addax_plan::loss::{self, Loss};
+use addax_plan::model::observed::Observed;
+use anyhow::{Result, bail, ensure};
+use clap::Args;
+use k8s_openapi::api::coordination::v1::Lease;
+use kube::Client;
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use serde_json::json;
+
+use super::{api, api_error, because, capacity, explained, if_there, wait_until};
+use crate::output::{self, Format};
+
+#[derive(Debug, Args)]
+pub struct Confirmation {
+    /// Do not ask, provided that no volume and no snapshot is lost.
+    #[arg(long)]
+    yes: bool,
+    /// Do not ask, even if data is lost. The value must be the name of the node or disk.
+    #[arg(long, value_name = "NAME")]
+    yes_i_lose_data: Option<String>,
+}
+
+/// The effect of a removal, and the objects from which it was derived.
+pub(super) struct Removal {
+    observed: Observed,
+    losses: Vec<Loss>,
+}
+
+impl Removal {
+    /// Examines the removal of a node, or of one of its disks.
+    pub(super) async fn of(client: &Client, node: &str, disk: Option<&str>) -> Result<Self> {
+        let (mut observed, now) = capacity::observe(client).await?;
+        for volume in api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)? {
+            observed.volumes.put(Arc::new(volume));
+        }
+        let losses = loss::of_removal(&observed, node, disk, now);
+        Ok(Self { observed, losses })
+    }
+
+    /// Prints the effect on each volume.
+    pub(super) fn print(&self, format: Format) -> Result<()> {
+        output::print(format, &["volume", "replicas", "data", "lost snapshots"], &self.losses, |loss| {
+            let data = match (loss.remaining.len(), loss.healthy) {
+                _ if self.observed.config_of(&loss.volume).is_none() => "not created yet".to_owned(),
+                (0, _) => "LOST: no other replica is in sync".to_owned(),
+                (_, 0) => format!("AT RISK: only on {}, which is not healthy", loss.remaining.join(", ")),
+                (_, healthy) => format!("kept; healthy replicas left: {healthy}"),
+            };
+            vec![loss.volume.clone(), loss.replicas.join(","), data, loss.snapshots.join(",")]
+        })
+    }
+
+    /// Whether the replica is in sync and no in-sync replica remains without it.
+    fn is_last(&self, loss: &Loss, replica: &str) -> bool {
+        loss.remaining.is_empty()
+            && self.observed.config_of(&loss.volume).is_some_and(|config| config.is_in_sync(replica))
+    }
+
+    /// For each volume that loses its last in-sync replica, what the user can do with it.
+    pub(super) fn stranded(&self) -> Vec<String> {
+        let stranded =
+            self.losses.iter().filter(|loss| loss.replicas.iter().any(|replica| self.is_last(loss, replica)));
+        let advice = |Loss { volume, .. }: &Loss| {
+            format!(
+                "volume {volume} has no other in-sync replica: delete it with `addax volume rm {volume}`, or continue from an \
+                 out-of-sync replica with `addax volume force-open {volume} --replica REPLICA`"
+            )
+        };
+        stranded.map(advice).collect()
+    }
+
+    /// Has the user confirm the removal of the `kind` (node or disk) called `name`.
+    pub(super) fn confirm(&self, kind: &str, name: &str, given: Confirmation) -> Result<()> {
+        let is_created = |loss: &Loss| self.observed.config_of(&loss.volume).is_some();
+        let loses_data =
+            self.losses.iter().any(|loss| !loss.snapshots.is_empty() || (loss.healthy == 0 && is_created(loss)));
+        let typed = match given.yes_i_lose_data {
+            Some(typed) => typed,
+            None if given.yes && loses_data => {
+                bail!(
+                    "{kind} {name} was not removed because data would be lost; pass --yes-i-lose-data {name} to accept that"
+                )
+            }
+            None if given.yes => return Ok(()),
+            None => {
+                let warning = if loses_data { "The data listed above will be lost. " } else { "" };
+                crate::commands::prompt(&format!("{warning}Type the name of the {kind} to remove it: "))?
+            }
+        };
+        ensure!(typed == name, "{kind} {name} was not removed: the confirmation {typed:?} is not its name");
+        Ok(())
+    }
+
+    /// Deletes the replicas and confirms the loss of their snapshots. Returns those whose volumes can release them now.
+    pub(super) async fn delete_replicas(&self, client: &Client) -> Result<Vec<&str>> {
+        let (replicas, mut awaited) = (api::<Replica>(client), Vec::new());
+        let confirmed = Patch::Merge(json!({ "spec": { "confirmLoss": true } }));
+        for loss in &self.losses {
+            for name in loss.replicas.iter().filter(|name| !self.is_last(loss, name)) {
+                // In this order an interrupted command leaves no confirmation on a replica that stays.
+                if_there(replicas.delete(name, &DeleteParams::default()).await)?;
+                if_there(replicas.patch(name, &PatchParams::default(), &confirmed).await)?;
+                awaited.extend((loss.healthy > 0).then_some(name.as_str()));
+            }
+        }
+        Ok(awaited)
+    }
+}
+
+/// Removes a node that is permanently lost.
+pub(super) async fn node(
+    client: &Client,
+    name: &str,
+    given: Confirmation,
+    limit: Duration,
+    format: Format,
+) -> Result<()> {
+    let removal = Removal::of(client, name, None).await?;
+    match removal.observed.nodes.get(name) {
+        None => ensure!(!removal.losses.is_empty(), "node {name:?} does not exist"),
+        Some(node) => {
+            let ready = node.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
+            ensure!(
+                ready.is_none_or(|ready| ready.reason == NODE_MANAGER_DOWN),
+                "node {name} was not removed because its manager is running, or stopped only seconds ago; move its replicas \
+                 with `addax node evict {name}`, stop Addax on it, and run this command again"
+            );
+        }
+    }
+    removal.print(format)?;
+    removal.confirm("node", name, given)?;
+    let awaited = removal.delete_replicas(client).await?;
+    if_there(api::<Node>(client).delete(name, &DeleteParams::default()).await)?;
+    if_there(api::<Lease>(client).delete(name, &DeleteParams::default()).await)?;
+    removal.stranded().iter().for_each(|advice| eprintln!("{advice}"));
+    for volume in
+        removal.observed.volumes.on_node(name).filter(|volume| volume.status.as_ref().is_none_or(|s| !s.maintenance))
+    {
+        let volume = kube::ResourceExt::name_any(volume);
+        eprintln!(
+            "volume {volume} is still attached to {name}: run `addax volume move {volume} --node NODE` or detach it"
+        );
+    }
+    let until = tokio::time::Instant::now() + limit;
+    for replica in awaited {
+        let mut why = String::new();
+        let left = until.saturating_duration_since(tokio::time::Instant::now());
+        let waited = wait_until(&api::<Replica>(client), replica, left, "deleted", |found| {
+            let Some(found) = found else { return Some(()) };
+            why = explained(&found.status.as_ref()?.conditions, CONDITION_DELETION_BLOCKED).1;
+            None
+        })
+        .await;
+        waited.map_err(|error| {
+            because(error, Some(&why)).context(format!("node {name} was removed, but not all its replicas"))
+        })?;
+    }
+    Ok(())
+}

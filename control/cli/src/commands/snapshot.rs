@@ -1,0 +1,497 @@
+//! `addax snapshot create|list|tree|revert|delete`: writes objects, and waits for what they cause.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
+use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY, REASON_NO_SPACE};
+use addax_api::volume::SnapshotTree;
+use addax_api::{ConditionStatus, LABEL_VOLUME, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume, condition, name};
+use anyhow::{Context, Result, bail};
+use clap::Subcommand;
+use jiff::{SignedDuration, Timestamp};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use kube::{Client, ResourceExt};
+use serde::Serialize;
+use serde_json::json;
+
+use super::{api, api_error, because, explained, progress, wait_until};
+use crate::output::{self, Format};
+
+/// The longest description, in characters.
+const DESCRIPTION_MAX: usize = 256;
+
+#[derive(Debug, Subcommand)]
+pub enum SnapshotVerb {
+    /// Take a snapshot of a volume, attached or not, and wait until every in-sync replica has it.
+    #[command(after_help = "Example: addax snapshot create data --name before-upgrade")]
+    Create {
+        /// Name of the volume.
+        volume: String,
+        /// Name of the snapshot: lower-case letters, digits and '-', at most 63; made up unless given.
+        #[arg(long)]
+        name: Option<String>,
+        /// What it is for.
+        #[arg(long, default_value = "")]
+        description: String,
+        /// Request the snapshot and do not wait for it.
+        #[arg(long)]
+        no_wait: bool,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 60)]
+        timeout: u64,
+    },
+    /// List snapshots, of one volume or of all.
+    #[command(visible_alias = "ls", after_help = "Example: addax snapshot list data -o json")]
+    List {
+        /// Name of the volume.
+        volume: Option<String>,
+    },
+    /// Show the snapshots of a volume as a tree, with the volume as it is now.
+    #[command(after_help = "Example: addax snapshot tree data")]
+    Tree {
+        /// Name of the volume.
+        volume: String,
+    },
+    /// Give a volume the contents of a snapshot again. What was written since is lost unless another snapshot holds it.
+    ///
+    /// The volume must be detached, or attached for no host; it is left as it was. Its snapshots stay.
+    #[command(after_help = "Example: addax snapshot revert data before-upgrade --yes\n\n\
+                            Exit code 0: the volume holds what the snapshot held. 1: refused, failed, or not done in time; \
+                            the message says which.")]
+    Revert {
+        /// Name of the volume.
+        volume: String,
+        /// Name of the snapshot.
+        snapshot: String,
+        /// Do not ask.
+        #[arg(long)]
+        yes: bool,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=86400))]
+        timeout: u64,
+    },
+    /// Delete a snapshot. What later snapshots and the volume need of it stays.
+    #[command(visible_alias = "rm", after_help = "Example: addax snapshot delete before-upgrade --yes")]
+    Delete {
+        /// Name of the snapshot.
+        name: String,
+        /// Do not ask.
+        #[arg(long)]
+        yes: bool,
+        /// Ask for it and do not wait.
+        #[arg(long)]
+        no_wait: bool,
+        /// Seconds to wait.
+        #[arg(long, default_value_t = 60)]
+        timeout: u64,
+    },
+}
+
+pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: bool) -> Result<()> {
+    match verb {
+        SnapshotVerb::Create { volume, name, description, no_wait, timeout } => {
+            let name = name.unwrap_or_else(|| made_up(&volume));
+            create(client, &volume, &name, description).await?;
+            if !no_wait {
+                let bar = progress(quiet, format!("{name}: being taken"));
+                wait_taken(client, &name, Duration::from_secs(timeout)).await?;
+                bar.finish_and_clear();
+            }
+            let found = api::<Snapshot>(client).get(&name).await.map_err(api_error)?;
+            output::print(format, &HEADER, &[found], row)
+        }
+        SnapshotVerb::List { volume } => {
+            if let Some(volume) = &volume {
+                require_volume(client, volume).await?;
+            }
+            let found = of(client, volume.as_deref()).await?;
+            output::print(format, &HEADER, &found, row)
+        }
+        SnapshotVerb::Tree { volume } => {
+            let found = require_volume(client, &volume).await?;
+            let record = found.status.and_then(|status| status.config).unwrap_or_default().snapshots;
+            let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?.items;
+            let mut tree = tree(&of(client, Some(&volume)).await?, &record);
+            add_clones(&mut tree, &volumes);
+            match format {
+                Format::Table => print!("{}", draw(&volume, &tree)),
+                _ => output::print(format, &[], &tree, |_| Vec::new())?,
+            }
+            Ok(())
+        }
+        SnapshotVerb::Revert { volume, snapshot, yes, timeout } => {
+            require_volume(client, &volume).await?;
+            let question = format!(
+                "Give volume {volume} the contents of snapshot {snapshot} again? What was written since is lost. \
+                 Type the volume's name: "
+            );
+            if !yes && !confirm(&question, &volume)? {
+                bail!("{volume}: not reverted");
+            }
+            let bar = progress(quiet, format!("{volume}: being reverted to {snapshot}"));
+            let found = revert(client, &volume, &snapshot, Duration::from_secs(timeout)).await?;
+            bar.finish_and_clear();
+            output::print(format, &REVERT_HEADER, &[found], |revert| revert_row(&volume, revert))
+        }
+        SnapshotVerb::Delete { name, yes, no_wait, timeout } => {
+            if !yes && !confirm(&format!("Delete snapshot {name} on all copies? Type its name: "), &name)? {
+                bail!("{name}: not deleted");
+            }
+            let bar = progress(quiet, format!("{name}: being deleted on all copies"));
+            let limit = (!no_wait).then(|| Duration::from_secs(timeout));
+            delete(client, &name, limit).await?;
+            bar.finish_and_clear();
+            Ok(())
+        }
+    }
+}
+
+/// A name that is a label for the longest name of a volume.
+pub(super) fn made_up(volume: &str) -> String {
+    let random = uuid::Uuid::new_v4().simple().to_string();
+    format!("{volume}-s-{}", &random[..name::REPLICA_SUFFIX_LEN])
+}
+
+pub(super) async fn require_volume(client: &Client, volume: &str) -> Result<Volume> {
+    let found = api::<Volume>(client).get_opt(volume).await.map_err(api_error)?;
+    found.with_context(|| format!("volume {volume:?} does not exist"))
+}
+
+pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, description: String) -> Result<()> {
+    name::validate_label("snapshot name", snapshot, name::MAX_LABEL)?;
+    let length = description.chars().count();
+    if length > DESCRIPTION_MAX {
+        bail!("--description: {length} characters; at most {DESCRIPTION_MAX} are allowed");
+    }
+    let found = require_volume(client, volume).await?;
+    if found.metadata.deletion_timestamp.is_some() {
+        bail!("volume {volume} is being removed");
+    }
+    let mut object =
+        Snapshot::new(snapshot, SnapshotSpec { volume: volume.to_owned(), description, ..SnapshotSpec::default() });
+    object.metadata.labels = Some([(LABEL_VOLUME.to_owned(), volume.to_owned())].into());
+    api::<Snapshot>(client).create(&PostParams::default(), &object).await.map_err(api_error)?;
+    Ok(())
+}
+
+/// Waits until the snapshot can be used. After a timeout the request stays; one that a disk has no space for is withdrawn.
+pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration) -> Result<()> {
+    let (mut reason, mut message) = (String::new(), String::new());
+    let waited = wait_until(&api::<Snapshot>(client), snapshot, limit, "taken", |found| {
+        let status = found?.status.as_ref()?;
+        (reason, message) = explained(&status.conditions, CONDITION_READY);
+        (status.ready || reason == REASON_NO_SPACE).then_some(())
+    })
+    .await;
+    if reason == REASON_NO_SPACE {
+        delete(client, snapshot, None).await?;
+        bail!("snapshot {snapshot} was not taken: {message}");
+    }
+    let why = format!("{reason}: {message}; the request stays until `addax snapshot delete {snapshot}` withdraws it");
+    waited.map_err(|error| because(error, Some(&why).filter(|_| !reason.is_empty()).map(String::as_str)))
+}
+
+pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Duration>) -> Result<()> {
+    let snapshots = api::<Snapshot>(client);
+    let found = snapshots.get_opt(snapshot).await.map_err(api_error)?;
+    found.with_context(|| format!("snapshot {snapshot:?} does not exist"))?;
+    snapshots.delete(snapshot, &DeleteParams::default()).await.map_err(api_error)?;
+    let Some(limit) = limit else { return Ok(()) };
+    let mut reason = String::new();
+    let waited = wait_until(&snapshots, snapshot, limit, "gone", |found| {
+        let conditions = found.and_then(|found| found.status.clone()).unwrap_or_default().conditions;
+        let blocked = condition::get(&conditions, CONDITION_DELETION_BLOCKED);
+        reason = blocked.map(|blocked| blocked.message.clone()).unwrap_or_default();
+        found.is_none().then_some(())
+    });
+    let waited = waited.await;
+    waited.map_err(|error| because(error, Some(&reason)))
+}
+
+/// Asks for it, and waits for the answer under its id.
+async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) -> Result<RevertStatus> {
+    let volumes = api::<Volume>(client);
+    let found = require_volume(client, volume).await?;
+    if let Some(other) = found.status.as_ref().and_then(|status| status.reverting()) {
+        bail!("{volume}: it is being reverted to snapshot {} already: {}", other.snapshot, other.message);
+    }
+    let id = format!("cli-{}", uuid::Uuid::new_v4().simple());
+    let until = SignedDuration::try_from(limit).unwrap_or(SignedDuration::MAX);
+    let not_after = Some(Time(Timestamp::now().checked_add(until).unwrap_or(Timestamp::MAX)));
+    let request = RevertRequest { id: id.clone(), snapshot: snapshot.to_owned(), not_after };
+    let patch = Patch::Merge(json!({ "spec": { "revert": request } }));
+    volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
+    let mut last = String::from("it was not looked at yet");
+    let waited = wait_until(&volumes, volume, limit, "reverted", |found| {
+        let revert = found?.status.as_ref()?.revert.clone().filter(|revert| revert.id == id)?;
+        last = format!("{}: {}", revert.phase.as_str(), revert.message);
+        (!revert.is_under_way()).then_some(revert)
+    });
+    let waited = waited.await;
+    let revert = waited.map_err(|error| error.context(format!("{volume}: {last}; it may still succeed")))?;
+    match revert.phase {
+        RevertPhase::Refused | RevertPhase::Failed => {
+            bail!("{volume}: {}: {}; the volume is as it was", revert.phase.as_str(), revert.message)
+        }
+        RevertPhase::Reverting | RevertPhase::Reverted => Ok(revert),
+    }
+}
+
+const REVERT_HEADER: [&str; 4] = ["volume", "snapshot", "state", "attempts"];
+
+fn revert_row(volume: &str, revert: &RevertStatus) -> Vec<String> {
+    let (phase, attempts) = (revert.phase.as_str().to_owned(), revert.attempts.to_string());
+    vec![volume.to_owned(), revert.snapshot.clone(), phase, attempts]
+}
+
+/// Has a person type the name of what changes.
+fn confirm(question: &str, name: &str) -> Result<bool> {
+    Ok(crate::commands::prompt(question)? == name)
+}
+
+/// The snapshots of a volume, or of all, in the order in which they were taken; those that were not come last.
+async fn of(client: &Client, volume: Option<&str>) -> Result<Vec<Snapshot>> {
+    let mut all = api::<Snapshot>(client).list(&ListParams::default()).await.map_err(api_error)?.items;
+    all.retain(|snapshot| volume.is_none_or(|volume| snapshot.spec.volume == volume));
+    all.sort_by_cached_key(|snapshot| {
+        let version = snapshot.status.as_ref().filter(|status| status.is_taken()).map(|status| status.tree_version);
+        (snapshot.spec.volume.clone(), version.unwrap_or(u64::MAX), snapshot.name_any())
+    });
+    Ok(all)
+}
+
+const HEADER: [&str; 8] = ["name", "volume", "state", "taken", "parent", "allocated", "copies", "description"];
+
+fn row(snapshot: &Snapshot) -> Vec<String> {
+    let status = snapshot.status.clone().unwrap_or_default();
+    let copies = copies(&status);
+    vec![
+        snapshot.name_any(),
+        snapshot.spec.volume.clone(),
+        state(snapshot),
+        status.created_at.map(|time| format!("{:.0}", time.0)).unwrap_or_default(),
+        status.parent,
+        output::bytes(status.allocated_bytes),
+        copies,
+        snapshot.spec.description.clone(),
+    ]
+}
+
+/// How many copies have it, and which do not yet.
+fn copies(status: &SnapshotStatus) -> String {
+    let missing = condition::get(&status.conditions, CONDITION_COMPLETE)
+        .filter(|complete| complete.status == ConditionStatus::False && status.ready);
+    let count = status.replicas.len();
+    missing.map_or_else(|| count.to_string(), |missing| format!("{count}, {}", missing.message))
+}
+
+/// `Taken`, or the word for why it is not.
+fn state(snapshot: &Snapshot) -> String {
+    let conditions = snapshot.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    condition::get(conditions, CONDITION_READY).map_or_else(|| "Pending".to_owned(), |ready| ready.reason.clone())
+}
+
+/// A snapshot with those that came after it, or the volume as it is now.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Branch {
+    /// Name of the snapshot; none for the volume itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    /// The volume itself.
+    live: bool,
+    /// Another volume, which began as the snapshot.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    volume: Option<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    uuid: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    state: String,
+    allocated_bytes: i64,
+    children: Vec<Branch>,
+}
+
+/// The snapshots that were taken, as a tree. What the volume holds now follows the latest one that was taken since the last
+/// revert, else the one to which it was reverted.
+fn tree(snapshots: &[Snapshot], record: &SnapshotTree) -> Vec<Branch> {
+    let taken: Vec<&Snapshot> =
+        snapshots.iter().filter(|snapshot| snapshot.status.as_ref().is_some_and(|status| status.is_taken())).collect();
+    let is = |snapshot: &Snapshot, holds: fn(&SnapshotStatus, &SnapshotTree) -> bool| {
+        snapshot.status.as_ref().is_some_and(|status| holds(status, record))
+    };
+    let mut kept = taken.iter().filter(|snapshot| snapshot.metadata.deletion_timestamp.is_none());
+    let since = kept.clone().rfind(|snapshot| is(snapshot, |status, record| status.head == record.head));
+    let reverted_to = || kept.find(|snapshot| is(snapshot, |status, record| status.uuid == record.head_of));
+    let last = since.or_else(reverted_to).map(|snapshot| snapshot.name_any()).unwrap_or_default();
+    let known = |name: &str| taken.iter().any(|snapshot| snapshot.name_any() == name);
+    let root = |snapshot: &&&Snapshot| !known(&parent(snapshot));
+    let mut roots: Vec<Branch> = taken.iter().filter(root).map(|snapshot| branch(snapshot, &taken, &last)).collect();
+    if last.is_empty() {
+        roots.push(live());
+    }
+    roots
+}
+
+fn parent(snapshot: &Snapshot) -> String {
+    snapshot.status.as_ref().map(|status| status.parent.clone()).unwrap_or_default()
+}
+
+fn branch(snapshot: &Snapshot, all: &[&Snapshot], last: &str) -> Branch {
+    let name = snapshot.name_any();
+    let status = snapshot.status.clone().unwrap_or_default();
+    // Of a snapshot and its parent the parent has the lower version, so this ends whatever the objects say.
+    let later = |other: &&&Snapshot| {
+        let version = other.status.as_ref().map_or(0, |status| status.tree_version);
+        parent(other) == name && version > status.tree_version
+    };
+    let mut children: Vec<Branch> = all.iter().filter(later).map(|child| branch(child, all, last)).collect();
+    if name == last {
+        children.push(live());
+    }
+    let state = state(snapshot);
+    Branch {
+        name: Some(name),
+        live: false,
+        volume: None,
+        uuid: status.uuid,
+        state,
+        allocated_bytes: status.allocated_bytes,
+        children,
+    }
+}
+
+fn live() -> Branch {
+    Branch {
+        name: None,
+        live: true,
+        volume: None,
+        uuid: String::new(),
+        state: String::new(),
+        allocated_bytes: 0,
+        children: Vec::new(),
+    }
+}
+
+/// Puts volumes under the snapshots that they began as.
+fn add_clones(branches: &mut [Branch], volumes: &[Volume]) {
+    for branch in branches {
+        add_clones(&mut branch.children, volumes);
+        let began =
+            |volume: &&Volume| volume.spec.source.as_ref().map(|source| &source.snapshot) == branch.name.as_ref();
+        let clones = volumes.iter().filter(|volume| volume.spec.source.is_some()).filter(began);
+        let clone = |volume: &Volume| Branch { live: false, volume: Some(volume.name_any()), ..live() };
+        let mut clones: Vec<Branch> = clones.map(clone).collect();
+        // What goes on straight down is the volume's own line.
+        clones.append(&mut branch.children);
+        branch.children = clones;
+    }
+}
+
+/// The tree in lines. One child goes on below its parent; only where there are several does it move to the right.
+fn draw(volume: &str, roots: &[Branch]) -> String {
+    let mut out = format!("{volume}\n");
+    draw_below(roots, "", &mut out);
+    out
+}
+
+fn draw_below(branches: &[Branch], indent: &str, out: &mut String) {
+    for (index, branch) in branches.iter().enumerate() {
+        let is_last = index + 1 == branches.len();
+        let corner = if is_last { "└─ " } else { "├─ " };
+        // Writing to a string does not fail.
+        let _ = match (&branch.name, &branch.volume) {
+            (_, Some(volume)) => writeln!(out, "{indent}{corner}(volume {volume})"),
+            (Some(name), _) => {
+                let size = output::bytes(branch.allocated_bytes);
+                writeln!(out, "{indent}{corner}{name}  {}, {size}", branch.state)
+            }
+            (None, None) => writeln!(out, "{indent}{corner}(the volume as it is now)"),
+        };
+        if let ([only], true) = (&branch.children[..], is_last) {
+            draw_below(std::slice::from_ref(only), indent, out);
+        } else {
+            let more = if is_last { "   " } else { "│  " };
+            draw_below(&branch.children, &format!("{indent}{more}"), out);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use addax_api::VolumeSpec;
+    use addax_api::volume::VolumeSource;
+
+    fn taken(name: &str, version: u64, parent: &str) -> Snapshot {
+        let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: "v".to_owned(), ..SnapshotSpec::default() });
+        let mut status = SnapshotStatus { uuid: name.to_owned(), tree_version: version, ..SnapshotStatus::default() };
+        status.parent = parent.to_owned();
+        condition::set(&mut status.conditions, CONDITION_READY, true, "Taken", "", jiff::Timestamp::UNIX_EPOCH);
+        snapshot.status = Some(status);
+        snapshot
+    }
+
+    #[test]
+    fn the_volume_as_it_is_now_follows_the_latest_snapshot() {
+        let never = SnapshotTree::default();
+        assert_eq!(draw("v", &tree(&[], &never)), "v\n└─ (the volume as it is now)\n");
+        let chain = [taken("a", 1, ""), taken("b", 2, "a")];
+        let text = draw("v", &tree(&chain, &never));
+        assert_eq!(text, "v\n└─ a  Taken, 0 B\n└─ b  Taken, 0 B\n└─ (the volume as it is now)\n");
+        let fork = [taken("a", 1, ""), taken("b", 2, "a"), taken("c", 3, "a")];
+        let text = draw("v", &tree(&fork, &never));
+        assert_eq!(
+            text,
+            "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ c  Taken, 0 B\n   └─ (the volume as it is now)\n"
+        );
+    }
+
+    #[test]
+    fn after_a_revert_it_follows_the_snapshot_that_it_was_reverted_to_until_another_one_is_taken() {
+        let mut record = SnapshotTree { head: "h".to_owned(), head_of: "a".to_owned(), ..SnapshotTree::default() };
+        let mut all = vec![taken("a", 1, ""), taken("b", 2, "a")];
+        let text = draw("v", &tree(&all, &record));
+        assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ (the volume as it is now)\n");
+        let mut since = taken("c", 4, "a");
+        since.status.as_mut().unwrap().head = "h".to_owned();
+        all.push(since);
+        assert!(draw("v", &tree(&all, &record)).ends_with("└─ c  Taken, 0 B\n   └─ (the volume as it is now)\n"));
+        // The snapshot that it was reverted to is gone.
+        record = SnapshotTree { head: "i".to_owned(), head_of: "gone".to_owned(), ..record };
+        assert!(draw("v", &tree(&all, &record)).ends_with("\n└─ (the volume as it is now)\n"));
+    }
+
+    #[test]
+    fn volumes_are_shown_under_the_snapshots_that_they_began_as() {
+        let mut tree = tree(&[taken("a", 1, ""), taken("b", 2, "a")], &SnapshotTree::default());
+        let volume = |name: &str, snapshot: Option<&str>| {
+            let source = snapshot.map(|snapshot| VolumeSource { snapshot: snapshot.to_owned(), full: false });
+            Volume::new(name, VolumeSpec { source, ..VolumeSpec::with_size(1 << 20) })
+        };
+        add_clones(&mut tree, &[volume("c", Some("a")), volume("v", None), volume("w", Some("other"))]);
+        let text = draw("v", &tree);
+        assert_eq!(
+            text,
+            "v\n└─ a  Taken, 0 B\n   ├─ (volume c)\n   └─ b  Taken, 0 B\n   └─ (the volume as it is now)\n"
+        );
+    }
+
+    #[test]
+    fn parents_that_are_gone_or_make_a_ring_cost_nothing() {
+        let odd = [
+            taken("a", 2, "gone"),
+            taken("b", 1, "c"),
+            taken("c", 3, "b"),
+            Snapshot::new("d", SnapshotSpec::default()),
+        ];
+        let text = draw("v", &tree(&odd, &SnapshotTree::default()));
+        assert!(text.contains("a  Taken") && !text.contains("d  "), "{text}");
+    }
+
+    #[test]
+    fn a_name_that_is_made_up_is_a_label() {
+        let name = made_up(&"a".repeat(name::MAX_VOLUME_NAME));
+        name::validate_label("snapshot name", &name, name::MAX_LABEL).unwrap();
+    }
+}

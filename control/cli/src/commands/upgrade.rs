@@ -1,0 +1,72 @@
+//! `addax pre-upgrade` and `addax post-upgrade`, both run by the new release. What they check is in [`addax_plan::upgrade`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_plan::model::action::Kind;
+use addax_plan::model::observed::{Observed, Tabled};
+use addax_plan::upgrade::{self, Check};
+use anyhow::{Context, Result, ensure};
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Client, ResourceExt};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::{all_kinds, api_error, if_there, progress};
+use crate::output::{self, Format};
+
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// Reads the objects of these kinds, which shows that this release can. Kinds that it brings need not be there.
+async fn observe(client: &Client, kinds: &[Kind]) -> Result<Observed> {
+    let mut observed = Observed::default();
+    for (info, (_, objects)) in addax_api::KINDS.iter().zip(all_kinds(client)) {
+        let Some(kind) = kinds.iter().find(|kind| kind.as_str() == info.kind) else { continue };
+        for object in if_there(objects.list(&ListParams::default()).await)?.into_iter().flatten() {
+            let unreadable = format!("this release cannot read {} {}", info.kind, object.name_any());
+            addax_plan::with_kind!(kind, K => {
+                K::table_mut(&mut observed).put(Arc::new(object.try_parse().context(unreadable)?));
+            });
+        }
+    }
+    Ok(observed)
+}
+
+fn report(checks: &[Check], format: Format) -> Result<()> {
+    output::print(format, &["check", "result"], checks, |check| {
+        vec![
+            check.check.to_owned(),
+            check.failed.as_ref().map_or_else(|| "ok".to_owned(), |who| format!("FAILED: {who}")),
+        ]
+    })?;
+    let failed = checks.iter().filter(|check| check.failed.is_some()).count();
+    ensure!(failed == 0, "{failed} of {} checks for release {RELEASE} have failed", checks.len());
+    Ok(())
+}
+
+pub async fn before(client: &Client, format: Format) -> Result<()> {
+    report(&upgrade::before(&observe(client, &Kind::ALL).await?, RELEASE), format)
+}
+
+pub async fn after(client: &Client, seconds: u32, format: Format, quiet: bool) -> Result<()> {
+    let (bar, until) = (progress(quiet, String::new()), Instant::now() + Duration::from_secs(seconds.into()));
+    let checks = loop {
+        let checks = upgrade::after(&observe(client, &[Kind::Node, Kind::InstanceManager]).await?, RELEASE);
+        match checks.iter().find_map(|check| check.failed.as_ref()) {
+            None => break checks,
+            Some(_) if Instant::now() >= until => return report(&checks, format),
+            Some(who) => bar.set_message(format!("waiting for {who}")),
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    };
+    // An empty patch has the API store an object by the present definition, with its defaults; it writes only what differs.
+    for (plural, objects) in all_kinds(client) {
+        bar.set_message(format!("{plural} are stored anew"));
+        let all = objects.list_metadata(&ListParams::default()).await.map_err(api_error);
+        for object in all.with_context(|| format!("{plural}: are the definitions of this release installed?"))? {
+            if_there(objects.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(json!({}))).await)?;
+        }
+    }
+    bar.finish_and_clear();
+    report(&checks, format)
+}

@@ -1,0 +1,132 @@
+//! Snapshots that a replica gets from others: those that it missed, and the one that its data is to begin as.
+//!
+//! *Rules.* A replica that was away, or was made later, lacks snapshots of its volume. It gets them once it is in sync and nothing
+//! is being rebuilt, the oldest first and one at a time, from replicas that have them. Redundancy comes first, and a
+//! snapshot is never made of what the replica serves: later writes cannot get into it (rule 19).
+//!
+//! *Invariants.* Only a replica that certainly has a snapshot gives it, and nobody is asked for one whose object is being deleted:
+//! the object is read once more before the agent is asked.
+//!
+//! *When things fail.* The agent goes through all holders by itself and then tells that it copies no more; it is asked again.
+
+use addax_api::volume::VolumeConfig;
+use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Volume};
+use jiff::Timestamp;
+
+use crate::model::action::{Action, AgentCall, CallTarget, SnapshotCopying};
+use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
+use crate::{health, source};
+
+/// What a replica is to be told to get now, by what its agent tells of it.
+pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, now: Timestamp) -> Vec<Action> {
+    let name = replica.name_any();
+    let Some(seen) = agent.replicas.get(&name).filter(|seen| seen.copying.is_none()) else { return Vec::new() };
+    let Some((snapshot, status)) = begins_as(observed, replica).or_else(|| missed(observed, replica, seen)) else {
+        return Vec::new();
+    };
+    let target = CallTarget::SnapshotCopy(name.clone(), status.uuid.clone());
+    if let Some(failure) = agent.failures.get(&target).filter(|failure| now < failure.retry_at) {
+        return vec![Action::RequeueAt(failure.retry_at)];
+    }
+    let Some((base, holders)) = sources(observed, replica, status) else { return Vec::new() };
+    let encrypted = observed.settings_in_force().replica_traffic_encryption;
+    let copy = SnapshotCopying {
+        replica: name,
+        snapshot: status.uuid.clone(),
+        base,
+        size_bytes: status.size,
+        holders,
+        encrypted,
+    };
+    let node = replica.spec.node_id.clone();
+    vec![Action::Confirm { object: snapshot.reference() }, Action::Agent { node, call: AgentCall::CopySnapshot(copy) }]
+}
+
+/// The snapshots that can be had.
+fn usable(snapshot: &Snapshot) -> Option<(&Snapshot, &SnapshotStatus)> {
+    let status = snapshot.status.as_ref().filter(|status| status.is_taken() && status.ready)?;
+    (!snapshot.is_deleting()).then_some((snapshot, status))
+}
+
+/// The snapshot of another volume as which the replica's data is to begin, until it does.
+fn begins_as<'a>(observed: &'a Observed, replica: &Replica) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
+    let wanted = Some(replica.spec.copy_of.as_str()).filter(|uuid| !uuid.is_empty() && !source::is_made(replica))?;
+    observed.snapshots.iter().filter_map(usable).find(|(_, status)| status.uuid == wanted)
+}
+
+/// The oldest snapshot that the replica lacks.
+fn missed<'a>(
+    observed: &'a Observed,
+    replica: &Replica,
+    seen: &AgentReplica,
+) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
+    let (name, volume) = (replica.name_any(), replica.spec.volume_name.as_str());
+    let config = serving(observed.volumes.get(volume)?)?;
+    // The record of a detached volume may name a rebuild that was interrupted.
+    let quiet = config.is_in_sync(&name) && (config.rebuilding.is_empty() || observed.engine_of(volume).is_none());
+    if !quiet || seen.state != InstanceState::Running || seen.snapshots.is_none() || replica.is_deleting() {
+        return None;
+    }
+    let lacks = |(_, status): &(&Snapshot, &SnapshotStatus)| {
+        !status.replicas.contains_key(&name) && !seen.copied.contains(&status.uuid)
+    };
+    observed.snapshots.of_volume(volume).filter_map(usable).filter(lacks).min_by_key(|(_, status)| status.tree_version)
+}
+
+/// The record of a volume whose copies are as it says, and stay so for now.
+fn serving(volume: &Volume) -> Option<&VolumeConfig> {
+    let status = volume.status.as_ref().filter(|status| status.reverting().is_none())?;
+    status.config.as_ref().filter(|_| !volume.is_deleting())
+}
+
+/// Who can give the snapshot, and a base that they and the replica have.
+fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> Option<(String, Vec<(String, String)>)> {
+    let own = replica.name_any();
+    let address = |name: &String| {
+        // A replica that is being deleted keeps running while it holds the last copy of a snapshot.
+        let holder = observed.replicas.get(name).filter(|_| *name != own)?;
+        let runs = holder.status.as_ref().is_some_and(|status| status.current_state == InstanceState::Running);
+        let agent = observed.agent_address(&holder.spec.node_id).filter(|_| runs)?;
+        Some((name.clone(), agent.to_owned()))
+    };
+    let holders: Vec<(String, String)> =
+        status.replicas.iter().filter(|(_, holder)| holder.seen).filter_map(|(name, _)| address(name)).collect();
+    let parent = observed.snapshots.get(&status.parent).and_then(usable).map(|(_, parent)| parent);
+    if let Some(parent) = parent.filter(|parent| replica.spec.copy_of.is_empty() && has(parent, &own)) {
+        let both: Vec<(String, String)> = holders.iter().filter(|(name, _)| has(parent, name)).cloned().collect();
+        if !both.is_empty() {
+            return Some((parent.uuid.clone(), both));
+        }
+    }
+    (!holders.is_empty()).then_some((String::new(), holders))
+}
+
+/// Whether the replica's agent has reported that it holds the snapshot.
+pub(crate) fn has(status: &SnapshotStatus, replica: &str) -> bool {
+    status.replicas.get(replica).is_some_and(|holder| holder.seen)
+}
+
+/// Whether the replica missed the snapshot and has copied all of it from other replicas.
+pub(crate) fn has_copied(replica: &Replica, uuid: &str) -> bool {
+    let listed = replica.status.as_ref().and_then(|status| status.snapshots.as_ref()?.get(uuid));
+    listed.is_some_and(|snapshot| snapshot.copied)
+}
+
+/// The in-sync replicas that lack a snapshot, each with its progress or the reason why it makes none.
+pub(crate) fn lacking(observed: &Observed, volume: &str, status: &SnapshotStatus, now: Timestamp) -> Vec<String> {
+    let in_sync = observed.config_of(volume).into_iter().flat_map(|config| &config.in_sync);
+    let describe = |name: &String| {
+        let Some(replica) = observed.replicas.get(name) else { return name.clone() };
+        match (health::fault(observed, replica, now), replica.status.as_ref().and_then(|own| own.copying.as_ref())) {
+            (Some(fault), _) => format!("{name} ({fault})"),
+            // Snapshots are copied in order, so an error with an older one delays this one too.
+            (_, Some(progress)) if !progress.message.is_empty() => format!("{name} ({})", progress.message),
+            (_, Some(progress)) if progress.snapshot == status.uuid => format!("{name} ({} %)", progress.percent),
+            _ => name.clone(),
+        }
+    };
+    in_sync.filter(|name| !status.replicas.contains_key(*name)).map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,8 @@
+//! The inputs and outputs of plans, and helpers on them. This module depends on no plan.
+
+pub mod action;
+pub mod hash;
+pub mod kubernetes;
+pub mod observed;
+pub(crate) mod patch;
+pub mod predicates;

@@ -1,0 +1,69 @@
+//! Questions about a volume or a replica that the plans of several kinds ask. They only read the objects.
+
+use addax_api::placement::Isolation;
+use addax_api::setting::Settings;
+use addax_api::volume::{
+    CONDITION_ACCESSIBLE, CONDITION_ENGINE_CURRENT, CONDITION_ENGINE_READY, CONDITION_INITIALISED, CONDITION_LOCAL,
+    CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, VolumeState,
+};
+use addax_api::{ConditionStatus, InstanceState, Replica, Volume, VolumeStatus, condition};
+
+/// What is known of a replica.
+pub(crate) fn state_of(replica: &Replica) -> InstanceState {
+    replica.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state)
+}
+
+/// Why the volume is held, for others who have to wait for it.
+pub(crate) fn held(volume: &Volume) -> Option<&str> {
+    let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    let hold = condition::get(conditions, CONDITION_RECOVERY_HOLD)?;
+    condition::is_true(conditions, CONDITION_RECOVERY_HOLD).then_some(hold.message.as_str())
+}
+
+/// Whether an operator has asked for the removal of a copy that was set aside.
+pub(crate) fn is_purging(status: &VolumeStatus, replica: &str) -> bool {
+    status.discarded.iter().any(|discarded| discarded.replica == replica && discarded.purging)
+}
+
+/// Whether a revert to the snapshot is under way.
+pub(crate) fn is_reverting_to(volume: &Volume, uuid: &str) -> bool {
+    let revert = volume.status.as_ref().and_then(|status| status.reverting());
+    revert.is_some_and(|revert| !uuid.is_empty() && revert.snapshot_uuid == uuid)
+}
+
+/// Whether the volume's next engine gets a process of its own.
+pub(crate) fn wants_own_process(volume: &Volume, settings: &Settings) -> bool {
+    !volume.spec.engine_image.is_empty()
+        || volume.spec.isolation.unwrap_or(settings.engine_isolation) == Isolation::Volume
+}
+
+/// Why the volume cannot be attached or detached yet, according to its conditions.
+pub fn attachment_obstacle(volume: &Volume) -> Option<&str> {
+    let is_creating = volume.status.as_ref()?.state == VolumeState::Creating;
+    let is_strict = volume.spec.data_locality == addax_api::placement::DataLocality::StrictLocal;
+    let types = [
+        is_creating.then_some(CONDITION_SCHEDULED),
+        Some(CONDITION_INITIALISED),
+        Some(CONDITION_REPLICAS_READY),
+        Some(CONDITION_ENGINE_READY),
+        Some(CONDITION_ACCESSIBLE),
+        is_strict.then_some(CONDITION_LOCAL),
+        Some(CONDITION_ENGINE_CURRENT),
+    ];
+    let conditions = &volume.status.as_ref()?.conditions;
+    let mut failing = types.into_iter().filter_map(|type_| condition::get(conditions, type_?));
+    let failing = failing.find(|found| found.status == ConditionStatus::False && !found.message.is_empty());
+    held(volume).or(failing.map(|found| found.message.as_str()))
+}
+
+/// Why a replica that has to leave the volume is still part of it, according to the volume's conditions.
+pub fn removal_obstacle(volume: &Volume) -> Option<&str> {
+    let conditions = &volume.status.as_ref()?.conditions;
+    let found = [CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING].map(|type_| condition::get(conditions, type_));
+    found.into_iter().flatten().next().map(|found| found.message.as_str()).or_else(|| attachment_obstacle(volume))
+}
+
+pub(crate) fn record_names(volume: &Volume, replica: &str) -> bool {
+    let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
+    config.is_some_and(|config| config.names(replica))
+}

@@ -1,0 +1,99 @@
+//! Drains: a PodDisruptionBudget keeps a node's agent from being evicted, until the node is cordoned and nothing needs it.
+//!
+//! *Invariant.* The budget is always released in the end: when the node is down, since it protects nothing then, and at the latest
+//! the setting's time after the last pod with a volume has left, before which no drain could end anyway.
+//! A drain takes a node's service away, never its data.
+
+use addax_api::kubernetes::DrainPolicy;
+use addax_api::node::{CONDITION_DRAINABLE, CONDITION_READY};
+use addax_api::{ConditionStatus, Node, Replica, ResourceExt, condition};
+use jiff::Timestamp;
+
+use crate::health;
+use crate::model::action::{Action, Severity};
+use crate::model::kubernetes::{NodeView, Write};
+use crate::model::observed::{Observed, Tabled};
+use crate::model::patch::{self, some};
+use crate::model::predicates::removal_obstacle;
+
+/// How often the volumes of a cordoned node are looked at, in seconds.
+const LOOK_SECONDS: i64 = 1;
+const TIMED_OUT: &str = "TimedOut";
+const PODS_RUNNING: &str = "PodsRunning";
+
+pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: Timestamp) -> Vec<Action> {
+    let (name, settings, is_cordoned) = (node.name_any(), observed.settings_in_force(), node.is_cordoned());
+    let conditions = &mut node.status.get_or_insert_default().conditions;
+    // A data plane serves on while its agent or its manager is started again.
+    let is_up = condition::is_true(conditions, CONDITION_READY) || view.node.iter().flatten().any(|seen| seen.ready);
+    let protects = settings.node_drain_policy != DrainPolicy::AlwaysAllow && is_up;
+    let (mut holds, mut warning) = (protects, None);
+    if is_cordoned {
+        let evicted = view.pods.iter().flat_map(|pods| pods.values()).filter(|pod| pod.controller != "DaemonSet");
+        let pods = some(
+            evicted.filter(|pod| observed.kubernetes.volumes_of(pod).next().is_some()).map(|pod| pod.name.clone()),
+        );
+        if pods.is_none() {
+            conditions.retain(|before| before.reason != PODS_RUNNING);
+        }
+        let before = condition::get(conditions, CONDITION_DRAINABLE);
+        let was_late = before.is_some_and(|before| before.reason == TIMED_OUT);
+        let since = before
+            .filter(|before| before.status == ConditionStatus::False)
+            .map_or(now, |before| before.last_transition_time.0);
+        let is_late = pods.is_none() && (was_late || patch::after(since, settings.node_drain_timeout_seconds) <= now);
+        let pods = pods.map(|pods| (PODS_RUNNING, format!("these pods use volumes there: {pods}")));
+        let obstacle = pods.or_else(|| obstacle(observed, &name, settings.node_drain_policy, now)).filter(|_| protects);
+        holds = obstacle.is_some() && !is_late;
+        let (reason, message) = match obstacle {
+            None => ("Drainable", String::new()),
+            Some((_, message)) if is_late => (TIMED_OUT, message),
+            Some(obstacle) => obstacle,
+        };
+        warning = (reason == TIMED_OUT && !was_late).then(|| format!("the drain goes on although {message}"));
+        condition::set(conditions, CONDITION_DRAINABLE, !holds, reason, &message, now);
+    } else {
+        condition::remove(conditions, CONDITION_DRAINABLE);
+    }
+    let budget = Write::Budget { node: name, uid: node.uid().unwrap_or_default(), holds };
+    let actions = [
+        warning.map(|message| patch::event(node, Severity::Warning, "DrainTimedOut", message)),
+        (view.has_budget == Some(!holds)).then_some(Action::Kubernetes(budget)),
+        (is_cordoned && protects).then(|| Action::RequeueAt(patch::after(now, LOOK_SECONDS))),
+    ];
+    actions.into_iter().flatten().collect()
+}
+
+fn obstacle(observed: &Observed, node: &str, policy: DrainPolicy, now: Timestamp) -> Option<(&'static str, String)> {
+    if let Some(volumes) = some(observed.engines.on_node(node).map(|engine| engine.spec.volume_name.clone())) {
+        return Some(("VolumesAttached", format!("these volumes are attached to it: {volumes}")));
+    }
+    let copies = observed.replicas.on_node(node);
+    let volume = |copy: &Replica| copy.spec.volume_name.clone();
+    if policy == DrainPolicy::EvictAll {
+        let volumes = some(copies.map(volume))?;
+        let mut all = observed.replicas.on_node(node).filter_map(|copy| observed.volumes.get(&copy.spec.volume_name));
+        let why = all.find_map(removal_obstacle).map(|why| format!("; {why}")).unwrap_or_default();
+        return Some(("Evicting", format!("it has copies of {volumes}{why}")));
+    }
+    let volumes = some(copies.filter(|copy| is_needed(observed, copy, now)).map(volume))?;
+    Some((
+        "LastCopy",
+        format!("these volumes still need it: {volumes}; `addax node evict {node}` moves their replicas"),
+    ))
+}
+
+/// Whether too few copies in sync would be left. Those on cordoned nodes do not count: they may be drained at the same time.
+fn is_needed(observed: &Observed, copy: &Replica, now: Timestamp) -> bool {
+    let config =
+        observed.volumes.get(&copy.spec.volume_name).and_then(|volume| volume.status.as_ref()?.config.as_ref());
+    let stays = |other: &&Replica| {
+        let node = other.spec.node_id.as_str();
+        let is_open = node != copy.spec.node_id && observed.nodes.get(node).is_some_and(|node| !node.is_cordoned());
+        is_open && health::fault(observed, other, now).is_none() && !other.is_deleting()
+    };
+    config.filter(|config| config.is_in_sync(&copy.name_any())).is_some_and(|config| {
+        config.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(stays).count()
+            < config.min_in_sync as usize
+    })
+}

@@ -1,0 +1,32 @@
+//! The steps of a node's plan that follow the Kubernetes node of the same name.
+
+use addax_api::kubernetes::KubernetesNode;
+use addax_api::{Node, ResourceExt};
+use jiff::Timestamp;
+
+use super::{drain, loss};
+use crate::model::action::Action;
+use crate::model::observed::{Observed, Tabled};
+
+/// Writes what Kubernetes says into the draft of a node.
+pub(super) fn mirror(observed: &Observed, node: &mut Node) {
+    let Some(seen) = observed.kubernetes.nodes.get(&node.name_any()).and_then(|view| view.node.as_ref()) else {
+        return;
+    };
+    let told = &mut node.status.get_or_insert_default().kubernetes;
+    match seen {
+        Some(seen) => *told = Some(KubernetesNode { cordoned: seen.cordoned, zone: seen.zone.clone(), gone: false }),
+        None => told.iter_mut().for_each(|told| told.gone = true),
+    }
+}
+
+/// What is to be done for a node of Kubernetes, after its draft was written.
+pub(super) fn step(observed: &Observed, node: &mut Node, now: Timestamp) -> Vec<Action> {
+    let name = node.name_any();
+    let Some((view, told)) = observed.kubernetes.nodes.get(&name).zip(node.kubernetes()) else { return Vec::new() };
+    let is_needed = observed.replicas.on_node(&name).any(|replica| !replica.is_deleting());
+    if told.gone && !observed.is_alive(&name, now) && !is_needed && !node.is_deleting() {
+        return vec![Action::Delete { object: node.reference() }];
+    }
+    [drain::step(observed, view, node, now), loss::step(observed, view, node, now)].concat()
+}

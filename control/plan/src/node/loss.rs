@@ -1,0 +1,64 @@
+//! Pods of a lost node are helped to start elsewhere, if the settings want that: Kubernetes itself would wait for the node.
+//!
+//! *Rules.* A node is lost when its lease has run out, Kubernetes misses it too, and the setting's time has passed. When that is
+//! so of more than half of all nodes it is more likely the network, and nothing is done.
+//!
+//! *Invariant.* Data does not depend on the node being dead: the next engine's epoch fences the old one (rules 13 to 16).
+
+use addax_api::kubernetes::PodDeletionPolicy;
+use addax_api::node::CONDITION_READY;
+use addax_api::{Node, ResourceExt, condition};
+use jiff::Timestamp;
+
+use crate::model::action::{Action, Severity};
+use crate::model::kubernetes::{NodeView, Write};
+use crate::model::observed::Observed;
+use crate::model::patch;
+
+pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Timestamp) -> Vec<Action> {
+    let Some(Some(seen)) = &view.node else { return Vec::new() };
+    let (name, settings) = (node.name_any(), observed.settings_in_force());
+    let taint = |holds| Action::Kubernetes(Write::Taint { node: name.clone(), holds });
+    // The taint keeps the node's own manager away, so it cannot wait for that.
+    if seen.out_of_service == Some(true) && (seen.ready || !settings.node_down_out_of_service_taint) {
+        return vec![taint(false)];
+    }
+    if seen.ready || observed.is_alive(&name, now) || observed.live_nodes(now).count() * 2 < observed.nodes.len() {
+        return Vec::new();
+    }
+    let ready = node.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
+    let due = patch::after(ready.map_or(now, |ready| ready.last_transition_time.0), settings.node_down_wait_seconds);
+    if now < due {
+        return vec![Action::RequeueAt(due)];
+    }
+    let mut actions = Vec::new();
+    if settings.node_down_out_of_service_taint
+        && seen.out_of_service.is_none()
+        && observed.volumes.on_node(&name).next().is_some()
+    {
+        actions.extend([
+            taint(true),
+            patch::event(node, Severity::Warning, "OutOfService", "the node is tainted".to_owned()),
+        ]);
+    }
+    let controllers: &[&str] = match settings.node_down_pod_deletion_policy {
+        PodDeletionPolicy::DoNothing => &[],
+        PodDeletionPolicy::Statefulset => &["StatefulSet"],
+        PodDeletionPolicy::Deployment => &["ReplicaSet"],
+        PodDeletionPolicy::Both => &["StatefulSet", "ReplicaSet"],
+    };
+    for (uid, pod) in view.pods.iter().flatten().filter(|(_, pod)| controllers.contains(&pod.controller.as_str())) {
+        let volumes: Vec<String> = observed.kubernetes.volumes_of(pod).cloned().collect();
+        if !volumes.is_empty() {
+            let message = format!("pod {}/{} is deleted, so that it can start elsewhere", pod.namespace, pod.name);
+            actions.push(Action::Kubernetes(Write::DeletePod {
+                node: name.clone(),
+                uid: uid.clone(),
+                pod: pod.clone(),
+                volumes,
+            }));
+            actions.push(patch::event(node, Severity::Warning, "PodDeleted", message));
+        }
+    }
+    actions
+}

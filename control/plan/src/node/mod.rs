@@ -1,0 +1,607 @@
+//! Node: made by its own manager; its conditions tell whether it is alive, its disk statuses what there is to place.
+//!
+//! *States.* Ready is True while the lease holds and the agent answers; ManagerDown when the lease has run out (then the
+//! successor writes it), AgentDown when only the agent is silent.
+//!
+//! *Flow.* The agent is told every disk of the spec, with the lvstore that was first seen under its name, and to forget
+//! those that the spec has no more; what it finds goes into the status. A name that was removed and declared again with
+//! another device is first forgotten with the old one. Disks that move are handled in [`moves`].
+//!
+//! *Invariants.* An idle node causes no writes. Free space is exact; the agent limits how often it reports a change.
+//! Once an lvstore stands in the status, another one never takes its place, as long
+//! as the disk is in the spec. An lvstore that stands in the status of another node is not used: an lvstore that the agent
+//! has found is opened only after it stands in this one's. A remote namespace that another node declares is not even looked
+//! at, unless the claim of this one comes first (see [`twin`]).
+
+mod drain;
+mod events;
+mod kubernetes;
+mod loss;
+pub(crate) mod moves;
+
+use addax_api::condition;
+use addax_api::node::{
+    BLOCK_SIZE, CONDITION_GROWTH_BLOCKED, CONDITION_LOW_SPACE, CONDITION_READY, CONDITION_SCHEDULABLE, DISK_DUPLICATE,
+    DISK_FOUND, DISK_NO_INFO, DISK_REMOVING, DiskSpec, DiskStatus, DiskType,
+};
+use addax_api::replica::reserved_bytes;
+use addax_api::setting::Settings;
+use addax_api::{LABEL_NODE, NAMESPACE, Node, NodeSpec, ResourceExt};
+use jiff::Timestamp;
+
+use crate::injected::Bug;
+use crate::model::action::{Action, AgentCall, CallTarget, Object};
+use crate::model::observed::{AgentDisk, AgentView, DiskWish, Observed};
+use crate::model::patch;
+use crate::scheduler::scheduled_replicas;
+
+/// A disk that was nearly full stays so until its free space exceeds the threshold by this percentage of its capacity.
+const LOW_SPACE_HYSTERESIS_PERCENT: i64 = 2;
+
+/// What is to be done for a node now.
+pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
+    let Some(old) = observed.nodes.get(name) else {
+        return create(observed, name);
+    };
+    let mut new = old.clone();
+    let (ready, reason, message) = readiness(observed, name, now);
+    kubernetes::mirror(observed, &mut new);
+    moves::correct_spec(observed, &mut new);
+    let is_cordoned = new.is_cordoned();
+    let schedulable = ready && new.spec.allow_scheduling && !is_cordoned;
+    let status = new.status.get_or_insert_default();
+    if name == observed.this_node.name {
+        status.agent_address = observed.this_node.agent_address.clone();
+        status.metrics_address = observed.this_node.metrics_address.clone();
+        status.version = env!("CARGO_PKG_VERSION").to_owned();
+    }
+    condition::set(&mut status.conditions, CONDITION_READY, ready, reason, message, now);
+    let (reason, message) = match (ready, new.spec.allow_scheduling) {
+        (false, _) => ("NotReady", "the node is not ready"),
+        (true, false) if new.spec.eviction_requested => ("Evicting", "its copies are to be moved to other nodes"),
+        (true, false) => ("Disabled", "scheduling is disabled for the node"),
+        (true, true) if is_cordoned => ("Cordoned", "the node is cordoned in Kubernetes"),
+        (true, true) => ("Schedulable", ""),
+    };
+    condition::set(&mut status.conditions, CONDITION_SCHEDULABLE, schedulable, reason, message, now);
+    let agent = observed.agent(name);
+    let is_held = |disk: &str| agent.is_some_and(|agent| agent.disks.contains_key(disk));
+    status.disk_status.retain(|disk, _| new.spec.disks.contains_key(disk) || is_held(disk));
+    for (disk, leaving) in status.disk_status.iter_mut().filter(|(disk, _)| !new.spec.disks.contains_key(*disk)) {
+        let failure = agent.and_then(|agent| agent.failures.get(&CallTarget::Disk(disk.clone())));
+        let message = failure.map_or("the agent is told to forget it", |failure| failure.message.as_str());
+        for type_ in [CONDITION_READY, CONDITION_SCHEDULABLE] {
+            condition::set(&mut leaving.conditions, type_, false, DISK_REMOVING, message, now);
+        }
+    }
+    for (disk, spec) in &new.spec.disks {
+        let disk_status = status.disk_status.entry(disk.clone()).or_default();
+        disk_plan(observed, name, disk, spec, disk_status, now);
+    }
+    let in_kubernetes = kubernetes::step(observed, &mut new, now);
+    let mut actions = patch::patches(old, &new);
+    actions.extend(events::of(old, &new));
+    if let Some(agent) = observed.agent(name) {
+        actions.extend(ask(observed, agent, (old, &new), ready, now));
+    }
+    actions.extend(in_kubernetes);
+    actions
+}
+
+/// The calls that bring the agent's disks to what is wanted. The agent of a node that is not `ready` only releases disks.
+fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready: bool, now: Timestamp) -> Vec<Action> {
+    let name = new.name_any();
+    let known = |node: &Node, disk: &str| {
+        let status = node.status.as_ref().and_then(|status| status.disk_status.get(disk));
+        status.map(|disk| disk.disk_uuid.clone()).unwrap_or_default()
+    };
+    let over_provisioning = u32::try_from(observed.settings_in_force().storage_over_provisioning_percentage).ok();
+    let over_provisioning = over_provisioning.filter(|_| !Bug::NoReservationLimit.is_enabled());
+    let put = new.spec.disks.iter().filter(|(_, spec)| ready || spec.released).filter_map(|(disk, spec)| {
+        let seen = agent.disks.get(disk);
+        let forget = || seen.map(|_| moves::give_up(agent, disk, true));
+        if spec.released {
+            return forget().filter(|_| moves::release_obstacle(observed, &name, disk).is_none());
+        }
+        let uuid = known(new, disk);
+        // The agent may remember an lvstore that this Node object does not, for example after the object was deleted.
+        let remembered = seen.filter(|seen| uuid.is_empty() && seen.reason != DISK_FOUND).map(|seen| &seen.uuid);
+        if twin(observed, &name, disk, spec, remembered.unwrap_or(&uuid)).is_some() {
+            return forget();
+        }
+        let status = new.status.as_ref().and_then(|status| status.disk_status.get(disk));
+        if status.is_some_and(|status| is_replaced(spec, status, seen)) {
+            return forget();
+        }
+        // What is only about to be written may not come to stand: another node may have it by then.
+        let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
+        let wish = DiskWish { over_provisioning, ..wish(spec, uuid) };
+        seen.is_none_or(|seen| seen.wish != wish).then(|| AgentCall::PutDisk { disk: disk.clone(), wish })
+    });
+    let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
+    let is_unused = |disk: &str| observed.replicas.promised(&name, disk).next().is_none();
+    let remove = unwanted.map(|disk| moves::give_up(agent, disk, is_unused(disk)));
+    put.chain(remove).map(|call| agent.ask(&name, call, now)).collect()
+}
+
+/// Node and name of the disk that has the lvstore `uuid` too, or the same remote namespace, so that this one may not be used.
+///
+/// Of several that declare a namespace the one whose lvstore is known may use it, else the first by name.
+fn twin<'a>(
+    observed: &'a Observed,
+    node: &str,
+    disk: &str,
+    spec: &'a DiskSpec,
+    uuid: &'a str,
+) -> Option<(&'a str, &'a str)> {
+    let is_known = |(node, disk): (&str, &str)| {
+        let status = observed.nodes.get(node).and_then(|node| node.status.as_ref()?.disk_status.get(disk));
+        status.is_some_and(|status| !status.disk_uuid.is_empty())
+    };
+    let is_far = move |theirs: &DiskSpec| match (&theirs.nvme, &spec.nvme) {
+        (Some(far), Some(ours)) => (&far.nqn, far.nsid) == (&ours.nqn, ours.nsid) && !theirs.released,
+        _ => false,
+    };
+    let far = observed.nodes.entries().filter(|(other, _)| *other != node).flat_map(|(name, other)| {
+        other.spec.disks.iter().filter(move |(_, theirs)| is_far(theirs)).map(move |(disk, _)| (name, disk.as_str()))
+    });
+    let own = (!is_known((node, disk)), (node, disk));
+    moves::claims(observed, uuid).chain(far).find(|other| (!is_known(*other), *other) < own)
+}
+
+/// Whether the agent still has the device of an earlier disk of this name, which was removed from the spec.
+fn is_replaced(spec: &DiskSpec, status: &DiskStatus, held: Option<&AgentDisk>) -> bool {
+    was_leaving(status) && !spec.released && held.is_some_and(|held| !is_same_place(spec, &held.wish))
+}
+
+fn was_leaving(status: &DiskStatus) -> bool {
+    condition::get(&status.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DISK_REMOVING)
+}
+
+fn wish(spec: &DiskSpec, uuid: String) -> DiskWish {
+    let is_far = spec.type_ == DiskType::Nvme;
+    DiskWish {
+        type_: spec.type_,
+        // Only what belongs to the type: an agent remembers nothing else.
+        path: if is_far { String::new() } else { spec.path.clone() },
+        nvme: spec.nvme.clone().filter(|_| is_far),
+        size: if spec.type_ == DiskType::File { spec.size } else { 0 },
+        create: spec.create,
+        erase: spec.erase.clone(),
+        uuid,
+        device: spec.device.clone(),
+        reserved: spec.storage_reserved,
+        over_provisioning: None,
+    }
+}
+
+fn is_same_place(spec: &DiskSpec, seen: &DiskWish) -> bool {
+    let wanted = wish(spec, String::new());
+    (wanted.type_, &wanted.path, &wanted.nvme) == (seen.type_, &seen.path, &seen.nvme)
+}
+
+/// A manager makes its own node's object, with the disk it was started with.
+fn create(observed: &Observed, name: &str) -> Vec<Action> {
+    let this = &observed.this_node;
+    if name != this.name {
+        return Vec::new();
+    }
+    let mut node = Node::new(name, NodeSpec::default());
+    node.metadata.namespace = Some(NAMESPACE.to_owned());
+    node.metadata.labels = Some([(LABEL_NODE.to_owned(), name.to_owned())].into());
+    if let Some((disk, spec)) = &this.default_disk {
+        node.spec.disks.insert(disk.clone(), with_reserve(observed, spec));
+    }
+    vec![Action::Create(Box::new(Object::Node(node)))]
+}
+
+/// The default disk is a file in a file system that others write to as well.
+fn with_reserve(observed: &Observed, spec: &DiskSpec) -> DiskSpec {
+    let mut spec = spec.clone();
+    if spec.storage_reserved == 0 {
+        let Settings { storage_reserved_percentage_for_default_disk: percent, .. } = observed.settings_in_force();
+        spec.storage_reserved = spec.size / 100 * percent;
+    }
+    spec
+}
+
+fn readiness(observed: &Observed, name: &str, now: Timestamp) -> (bool, &'static str, &'static str) {
+    if !observed.is_alive(name, now) {
+        (false, addax_api::node::NODE_MANAGER_DOWN, "the node's manager does not renew its lease")
+    } else if observed.agent(name).is_none() {
+        (false, "AgentDown", "the node's agent does not answer")
+    } else {
+        (true, "Ready", "")
+    }
+}
+
+fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, status: &mut DiskStatus, now: Timestamp) {
+    let agent = observed.agent(node);
+    let held = agent.and_then(|agent| agent.disks.get(disk));
+    let failure = agent.and_then(|agent| agent.failures.get(&CallTarget::Disk(disk.to_owned())));
+    let is_replaced = is_replaced(spec, status, held);
+    let obstacle = spec.released.then(|| moves::release_obstacle(observed, node, disk)).flatten();
+    let is_releasing = spec.released && obstacle.is_none();
+    let seen = held.filter(|_| !is_replaced && !is_releasing);
+    if is_replaced || (was_leaving(status) && agent.is_some() && held.is_none()) {
+        // What is known is of a device that this name had before: it was taken out of the spec and forgotten.
+        *status = DiskStatus { conditions: std::mem::take(&mut status.conditions), ..DiskStatus::default() };
+    }
+    let uuid = match seen {
+        Some(seen) if status.disk_uuid.is_empty() => seen.uuid.clone(),
+        _ => status.disk_uuid.clone(),
+    };
+    let refused = match (seen, failure) {
+        _ if is_releasing => Some(moves::release(observed, (node, disk), observed.is_alive(node, now), status)),
+        _ if is_replaced => {
+            let why =
+                failure.map_or("the agent is told to forget another device under this name", |f| f.message.as_str());
+            Some((DISK_REMOVING, why.to_owned()))
+        }
+        _ if let Some(other) = twin(observed, node, disk, spec, &uuid) => {
+            Some((DISK_DUPLICATE, moves::duplicate(node, spec, other)))
+        }
+        (None, None) => Some((DISK_NO_INFO, "the agent has not told of this disk".to_owned())),
+        (None, Some(failure)) => Some(("Refused", failure.message.clone())),
+        (Some(seen), _) if seen.reason == "NotEmpty" && seen.wish.create && !spec.create => {
+            Some(("Starting", "the disk is being imported".to_owned()))
+        }
+        (Some(seen), _) if !seen.reason.is_empty() => {
+            if seen.reason == DISK_FOUND {
+                status.disk_uuid.clone_from(&uuid);
+            }
+            let rejected = failure.map(|f| format!("; the last change was refused: {}", f.message)).unwrap_or_default();
+            Some((seen.reason.as_str(), moves::with_remedy(observed, (node, disk), spec, seen) + &rejected))
+        }
+        (Some(seen), _) if !status.disk_uuid.is_empty() && status.disk_uuid != seen.uuid => {
+            let (place, known) = (spec.place(), &status.disk_uuid);
+            Some(("DiskChanged", format!("another disk is at {place}: {} instead of {known}", seen.uuid)))
+        }
+        (Some(_), _) => None,
+    };
+    if let Some(seen) = seen {
+        status.place = moves::spec_of(seen).place();
+        status.found_uuid = seen.found_uuid.clone();
+        status.device = seen.device.clone();
+        status.fingerprint = seen.fingerprint.clone();
+        if refused.is_none() {
+            measure(status, seen, now);
+            low_space(observed, (node, disk), seen, status, now);
+            let replicas = agent.into_iter().flat_map(|agent| &agent.replicas);
+            let orphans =
+                replicas.filter(|(name, replica)| replica.disk == disk && observed.replicas.get(name).is_none());
+            status.storage_orphaned =
+                orphans.map(|(_, orphan)| reserved_bytes(orphan.size_bytes, seen.cluster_bytes)).sum();
+        }
+    }
+    status.scheduled_replicas = scheduled_replicas(observed, node, disk, status.cluster_size).collect();
+    status.storage_scheduled = status.scheduled_replicas.values().fold(0, |sum: i64, size| sum.saturating_add(*size));
+    let (ready, reason, message) = match refused {
+        Some((reason, message)) => (false, reason, message),
+        None => {
+            let rejected = failure.map(|f| format!("the last change was refused: {}", f.message));
+            (true, "Ready", obstacle.or(rejected).unwrap_or_default())
+        }
+    };
+    let conditions = &mut status.conditions;
+    condition::set(conditions, CONDITION_READY, ready, reason, &message, now);
+    // An imported lvstore of another kind is there to be counted, not to be used.
+    let fits = status.block_size == BLOCK_SIZE;
+    let schedulable = ready && spec.allow_scheduling && !spec.released && fits;
+    let message = match ready && !fits {
+        true => format!("its lvols have blocks of {} bytes; copies need {BLOCK_SIZE}", status.block_size),
+        false => message,
+    };
+    let reason = match (ready, spec.allow_scheduling && !spec.released, spec.eviction_requested) {
+        (true, ..) if !fits => "BlockSize",
+        (false, ..) => reason,
+        (_, false, true) => "Evicting",
+        (_, false, false) => "Disabled",
+        (_, true, _) => "Schedulable",
+    };
+    condition::set(conditions, CONDITION_SCHEDULABLE, schedulable, reason, &message, now);
+}
+
+/// Sets the condition `LowSpace`. Its message does not contain the free space, which changes with every write.
+fn low_space(
+    observed: &Observed,
+    (node, disk): (&str, &str),
+    seen: &AgentDisk,
+    status: &mut DiskStatus,
+    now: Timestamp,
+) {
+    let was_low = condition::is_true(&status.conditions, CONDITION_LOW_SPACE);
+    let minimal = observed.settings_in_force().storage_minimal_available_percentage.max(1);
+    let percent = minimal + if was_low { LOW_SPACE_HYSTERESIS_PERCENT } else { 0 };
+    if seen.available_bytes >= seen.size_bytes / 100 * percent {
+        condition::set(&mut status.conditions, CONDITION_LOW_SPACE, false, "EnoughSpace", "", now);
+        return;
+    }
+    let is_file_system = seen.file_system.is_some_and(|space| space.available < seen.size_bytes - seen.used_bytes);
+    let (reason, place, remedy) = match is_file_system {
+        true => ("FileSystemNearlyFull", " in the file system under the disk file", "free space in that file system"),
+        false => ("DiskNearlyFull", "", "enlarge the disk"),
+    };
+    let message = format!(
+        "less than {minimal} % of the disk's capacity is free{place}, and replicas that run out of space leave the in-sync \
+         set; delete snapshots or volumes, {remedy}, or run `addax disk evict {node} {disk}`"
+    );
+    condition::set(&mut status.conditions, CONDITION_LOW_SPACE, true, reason, &message, now);
+}
+
+fn measure(status: &mut DiskStatus, seen: &AgentDisk, now: Timestamp) {
+    status.disk_uuid = seen.uuid.clone();
+    status.lvstore = seen.lvstore.clone();
+    status.cluster_size = seen.cluster_bytes;
+    status.block_size = seen.block_bytes;
+    status.no_overcommit = seen.no_overcommit;
+    status.storage_maximum = seen.size_bytes;
+    status.storage_available = seen.available_bytes;
+    status.storage_used = seen.used_bytes;
+    status.file_system = seen.file_system;
+    status.storage_snapshots = seen.snapshot_bytes;
+    status.storage_unmanaged = seen.unmanaged_bytes;
+    status.unmanaged_count = seen.unmanaged_count;
+    status.unmanaged = seen.unmanaged.clone();
+    if seen.growth_error.is_empty() {
+        status.conditions.retain(|condition| condition.type_ != CONDITION_GROWTH_BLOCKED);
+    } else {
+        condition::set(&mut status.conditions, CONDITION_GROWTH_BLOCKED, true, "CannotGrow", &seen.growth_error, now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::action::{Key, Kind};
+    use crate::related;
+    use crate::testing::builders::{NodeBuilder, agent, at, calls, failure, node, observed, replica};
+    use addax_api::node::RemoteNamespace;
+    use serde_json::json;
+
+    const GIB: i64 = 1 << 30;
+
+    fn status_patch(actions: &[Action]) -> &serde_json::Value {
+        let patch = actions.iter().find_map(|action| match action {
+            Action::PatchStatus { patch, .. } => Some(&patch["status"]),
+            _ => None,
+        });
+        patch.unwrap()
+    }
+
+    #[test]
+    fn a_node_at_rest_is_left_alone() {
+        let observed = observed().with(node("n1").disk("d", 100 * GIB)).with(agent("n1").known_disk("d", 100 * GIB));
+        let first = plan(&observed, "n1", at(0));
+        let observed = observed.apply(&first);
+        assert_eq!(plan(&observed, "n1", at(5)), []);
+    }
+
+    #[test]
+    fn a_manager_makes_its_own_node_with_the_disk_it_was_started_with() {
+        let mut seen = observed().me("n9");
+        seen.this_node.default_disk = Some(("d".to_owned(), DiskSpec::file("/x", 100 * GIB)));
+        assert_eq!(plan(&seen, "n1", at(0)), []);
+        let actions = plan(&seen, "n9", at(0));
+        let [Action::Create(object)] = &actions[..] else { panic!("{actions:?}") };
+        let Object::Node(made) = object.as_ref() else { panic!() };
+        assert_eq!(made.spec.disks["d"].storage_reserved, 100 * GIB / 100 * 10);
+    }
+
+    #[test]
+    fn the_agent_is_told_of_disks_and_of_those_that_went() {
+        let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("old", GIB));
+        let asked = calls(&plan(&observed, "n1", at(0)));
+        let wish =
+            DiskWish { path: "/disks/d".to_owned(), create: true, over_provisioning: Some(100), ..DiskWish::default() };
+        let put = AgentCall::PutDisk { disk: "d".to_owned(), wish: wish.clone() };
+        assert_eq!(asked, [put, AgentCall::RemoveDisk { disk: "old".to_owned() }]);
+        // What was seen first is asked for from then on.
+        let observed = observed.with(agent("n1").disk("d", GIB));
+        let after = observed.apply(&plan(&observed, "n1", at(0)));
+        let wish = DiskWish { uuid: "disk-d".to_owned(), ..wish };
+        assert_eq!(calls(&plan(&after, "n1", at(1))), [AgentCall::PutDisk { disk: "d".to_owned(), wish }]);
+        // A refusal waits for its time and is told.
+        let target = CallTarget::Disk("d".to_owned());
+        let refused = observed.with(agent("n1")).with(failure("n1", target, "the same device as disk 'e'", 10));
+        let actions = plan(&refused, "n1", at(0));
+        assert!(calls(&actions).is_empty() && actions.contains(&Action::RequeueAt(at(10))));
+        let patch = status_patch(&actions);
+        assert_eq!(patch["diskStatus"]["d"]["conditions"][0]["reason"], "Refused");
+    }
+
+    #[test]
+    fn what_a_disk_is_refused_for_stands_in_its_conditions() {
+        let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("d", GIB));
+        let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
+        let seen = observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
+        (seen.reason, seen.message) = ("NotEmpty".to_owned(), "it holds a swap area".to_owned());
+        seen.fingerprint = "abc".to_owned();
+        let after = observed.apply(&plan(&observed, "n1", at(1)));
+        let status = after.nodes.get("n1").unwrap().status.clone().unwrap().disk_status["d"].clone();
+        assert_eq!((status.fingerprint.as_str(), status.storage_maximum), ("abc", GIB));
+        for type_ in [CONDITION_READY, CONDITION_SCHEDULABLE] {
+            let condition = condition::get(&status.conditions, type_).unwrap();
+            assert_eq!((condition.reason.as_str(), condition.message.as_str()), ("NotEmpty", "it holds a swap area"));
+        }
+    }
+
+    fn ready(observed: &Observed, node: &str, disk: &str) -> (String, String, String) {
+        let status = observed.nodes.get(node).unwrap().status.as_ref().unwrap().disk_status[disk].clone();
+        let ready = condition::get(&status.conditions, CONDITION_READY).unwrap().clone();
+        (ready.reason, ready.message, status.disk_uuid)
+    }
+
+    fn far(nqn: &str) -> DiskSpec {
+        let at = RemoteNamespace { traddr: "10.0.0.1".to_owned(), trsvcid: 4420, nqn: nqn.to_owned(), nsid: 1 };
+        DiskSpec { nvme: Some(at), ..DiskSpec::of(DiskType::Nvme) }
+    }
+
+    #[test]
+    fn an_lvstore_is_used_by_one_node() {
+        let one = observed().with(node("n1").disk("d", GIB)).with(agent("n1").known_disk("d", GIB));
+        let one = one.apply(&plan(&one, "n1", at(0)));
+        // Found on another node, which waits for it to be named.
+        let mut both = one.with(node("n2").disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
+        let seen = both.agents.get_mut("n2").unwrap().disks.get_mut("d").unwrap();
+        (seen.reason, seen.wish.uuid) = (DISK_FOUND.to_owned(), String::new());
+        let actions = plan(&both, "n2", at(0));
+        assert!(calls(&actions).is_empty());
+        let after = both.apply(&actions);
+        let (reason, message, uuid) = ready(&after, "n2", "d");
+        assert!(reason == DISK_DUPLICATE && message.contains("'n1'") && uuid.is_empty(), "{reason} {message} {uuid}");
+        assert!(related::of_object(&after, &Key::new(Kind::Node, "n1")).contains(&Key::new(Kind::Node, "n2")));
+        // The first one stays as it was.
+        assert_eq!(ready(&after.apply(&plan(&after, "n1", at(1))), "n1", "d").0, "Ready");
+        // Taken out there, it is claimed here, and only then asked for.
+        let mut freed = after.clone();
+        freed.nodes.remove("n1");
+        let actions = plan(&freed, "n2", at(1));
+        assert!(calls(&actions).is_empty());
+        let claimed = freed.apply(&actions);
+        let (reason, _, uuid) = ready(&claimed, "n2", "d");
+        assert_eq!((reason.as_str(), uuid.as_str()), (DISK_FOUND, "disk-d"));
+        let [AgentCall::PutDisk { wish, .. }] = &calls(&plan(&claimed, "n2", at(2)))[..] else { panic!() };
+        assert_eq!(wish.uuid, "disk-d");
+    }
+
+    #[test]
+    fn of_two_nodes_that_claimed_an_lvstore_at_once_one_lets_go() {
+        let with = |node: NodeBuilder| node.disk("d", GIB).disk_status("d", |d| d.disk_uuid = "u".to_owned());
+        let both = observed().with(with(node("n1"))).with(with(node("n2")));
+        let both = both.with(agent("n1").known_disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
+        assert_eq!(calls(&plan(&both, "n2", at(0))), [AgentCall::RemoveDisk { disk: "d".to_owned() }]);
+        assert!(!calls(&plan(&both, "n1", at(0))).iter().any(|call| matches!(call, AgentCall::RemoveDisk { .. })));
+    }
+
+    #[test]
+    fn a_remote_namespace_is_looked_at_by_one_node() {
+        let with = |node: NodeBuilder, nqn: &str| node.disk("d", GIB).spec("d", far(nqn));
+        let both = |nqn: &str| {
+            let both = observed().with(with(node("n1"), "nqn.a")).with(with(node("n2"), nqn));
+            both.with(agent("n1")).with(agent("n2"))
+        };
+        assert_eq!(calls(&plan(&both("nqn.b"), "n2", at(0))).len(), 1);
+        let same = both("nqn.a");
+        assert_eq!(calls(&plan(&same, "n1", at(0))).len(), 1);
+        assert!(calls(&plan(&same, "n2", at(0))).is_empty());
+        assert_eq!(ready(&same.apply(&plan(&same, "n2", at(0))), "n2", "d").0, DISK_DUPLICATE);
+        // One that has it already keeps it.
+        let known = same.with(with(node("n2"), "nqn.a").disk_status("d", |d| d.disk_uuid = "u".to_owned()));
+        assert!(calls(&plan(&known, "n1", at(0))).is_empty());
+        assert_eq!(calls(&plan(&known, "n2", at(0))).len(), 1);
+        // And one that was told before is told to let go.
+        let told = known.with(agent("n1").disk("d", GIB));
+        assert_eq!(calls(&plan(&told, "n1", at(0))), [AgentCall::RemoveDisk { disk: "d".to_owned() }]);
+    }
+
+    #[test]
+    fn a_name_with_another_device_is_first_forgotten_with_the_old_one() {
+        let old = observed().with(node("n1").disk("d", GIB)).with(agent("n1").known_disk("d", GIB));
+        let old = old.apply(&plan(&old, "n1", at(0)));
+        let mut new = old.clone();
+        let mut changed = new.nodes.get("n1").unwrap().clone();
+        let conditions = &mut changed.status.as_mut().unwrap().disk_status.get_mut("d").unwrap().conditions;
+        condition::set(conditions, CONDITION_READY, false, DISK_REMOVING, "", at(0));
+        changed.spec.disks.get_mut("d").unwrap().path = "/disks/other".to_owned();
+        new.nodes.put(std::sync::Arc::new(changed));
+        let actions = plan(&new, "n1", at(1));
+        assert_eq!(calls(&actions), [AgentCall::RemoveDisk { disk: "d".to_owned() }]);
+        let after = new.apply(&actions);
+        let (reason, message, uuid) = ready(&after, "n1", "d");
+        assert!(reason == DISK_REMOVING && message.contains("another device") && uuid.is_empty(), "{reason} {message}");
+        assert_eq!(write_count(&plan(&after, "n1", at(2))), 0);
+        let failed = after.clone().with(failure("n1", CallTarget::Disk("d".to_owned()), "it holds replicas", 10));
+        assert_eq!(ready(&failed.apply(&plan(&failed, "n1", at(2))), "n1", "d").1, "it holds replicas");
+        let forgotten = after.with(agent("n1"));
+        let [AgentCall::PutDisk { wish, .. }] = &calls(&plan(&forgotten, "n1", at(3)))[..] else { panic!() };
+        assert_eq!((wish.path.as_str(), wish.uuid.as_str()), ("/disks/other", ""));
+    }
+
+    #[test]
+    fn what_an_agent_forgot_on_request_is_not_expected_when_it_is_declared_again() {
+        let old = observed().with(node("n1").disk("d", GIB)).with(agent("n1").known_disk("d", GIB));
+        let old = old.apply(&plan(&old, "n1", at(0)));
+        let respec = |observed: &Observed, disk: Option<DiskSpec>| {
+            let (mut after, mut node) = (observed.clone(), observed.nodes.get("n1").unwrap().clone());
+            match disk {
+                Some(spec) => node.spec.disks.insert("d".to_owned(), spec),
+                None => node.spec.disks.remove("d"),
+            };
+            after.nodes.put(std::sync::Arc::new(node));
+            after
+        };
+        let leaving = respec(&old, None);
+        let leaving = leaving.apply(&plan(&leaving, "n1", at(1)));
+        assert_eq!(ready(&leaving, "n1", "d").0, DISK_REMOVING);
+        let again = respec(&leaving.with(agent("n1")), Some(DiskSpec::file("/disks/d", 0)));
+        assert_eq!(ready(&again.apply(&plan(&again, "n1", at(2))), "n1", "d").2, "");
+        // But an agent that has lost what it knew is told what is expected.
+        let lost = old.with(agent("n1"));
+        assert_eq!(ready(&lost.apply(&plan(&lost, "n1", at(2))), "n1", "d").2, "disk-d");
+    }
+
+    #[test]
+    fn a_refused_change_of_a_disk_that_is_ready_is_told() {
+        let seen = observed().with(node("n1").disk("d", GIB)).with(agent("n1").known_disk("d", GIB));
+        let seen = seen.with(failure("n1", CallTarget::Disk("d".to_owned()), "no such fingerprint", 10));
+        let (reason, message, _) = ready(&seen.apply(&plan(&seen, "n1", at(0))), "n1", "d");
+        assert_eq!((reason.as_str(), message.as_str()), ("Ready", "the last change was refused: no such fingerprint"));
+    }
+
+    #[test]
+    fn only_what_belongs_to_its_type_is_asked_of_a_disk() {
+        let mut spec = far("nqn.a");
+        (spec.path, spec.size) = ("/x".to_owned(), 5);
+        let asked = wish(&spec, String::new());
+        assert_eq!((asked.path.as_str(), asked.size, asked.nvme.is_some()), ("", 0, true));
+        spec.type_ = DiskType::Block;
+        let asked = wish(&spec, String::new());
+        assert_eq!((asked.path.as_str(), asked.size, asked.nvme.is_some()), ("/x", 0, false));
+    }
+
+    fn write_count(actions: &[Action]) -> usize {
+        actions.iter().filter(|action| matches!(action, Action::PatchStatus { .. })).count()
+    }
+
+    #[test]
+    fn a_silent_agent_and_a_dead_manager_are_told_apart() {
+        let observed = observed().with(node("n1").disk("d", GIB));
+        let patch = status_patch(&plan(&observed, "n1", at(0))).clone();
+        assert_eq!(patch["conditions"][0]["reason"], "AgentDown");
+        let observed = observed.with(node("n1").disk("d", GIB).dead());
+        let patch = status_patch(&plan(&observed, "n1", at(0))).clone();
+        assert_eq!(patch["conditions"][0]["reason"], "ManagerDown");
+    }
+
+    #[test]
+    fn another_disk_under_the_same_path_takes_nothing() {
+        let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("d", GIB));
+        let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
+        observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap().uuid = "other".to_owned();
+        let patch = status_patch(&plan(&observed, "n1", at(1))).clone();
+        assert_eq!(patch["diskStatus"]["d"]["conditions"][0]["reason"], "DiskChanged");
+    }
+
+    #[test]
+    fn replicas_are_summed_per_disk_and_space_is_exact() {
+        let observed = observed()
+            .with(node("n1").disk("d", 100 * GIB))
+            .with(agent("n1").known_disk("d", 100 * GIB))
+            .with(replica("a", "v").on("n1", "d").size(3 * GIB))
+            .with(replica("b", "v").on("n1", "other").size(GIB));
+        let patch = status_patch(&plan(&observed, "n1", at(0))).clone();
+        assert_eq!(patch["diskStatus"]["d"]["storageScheduled"], json!(3 * GIB));
+        let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
+        for growth_error in ["the device is too large", ""] {
+            let seen = observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
+            (seen.available_bytes, seen.growth_error) = (50 * GIB + 5, growth_error.to_owned());
+            observed = observed.apply(&plan(&observed, "n1", at(0)));
+            let status = &observed.nodes.get("n1").unwrap().status.as_ref().unwrap().disk_status["d"];
+            let blocked = condition::get(&status.conditions, CONDITION_GROWTH_BLOCKED);
+            assert_eq!(status.storage_available, 50 * GIB + 5);
+            assert_eq!(blocked.map_or("", |condition| &condition.message), growth_error);
+            assert_eq!(plan(&observed, "n1", at(1)), []);
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Disks that change their place, their name or their node, and the Replica objects that follow them (rule 25).
+//!
+//! A disk is its lvstore. The entry whose status has the lvstore's UUID holds the claim to it, and no other entry opens that
+//! lvstore. Setting `released` ends the claim, as does deleting the Node.
+//!
+//! *Invariants.* A claim ends only when the agent has closed the disk, or the node's lease has expired. A Replica object moves only
+//! to the entry that holds the claim to its lvstore, so a copy of a disk never counts alongside the original. An agent that still
+//! has an lvstore open which another entry claims is told to release it.
+
+use addax_api::node::{DISK_RELEASED, DISK_REMOVING, DiskSpec, DiskStatus};
+use addax_api::{InstanceState, LABEL_NODE, Node, ResourceExt};
+use serde_json::json;
+
+use crate::model::action::{Action, AgentCall};
+use crate::model::observed::{AgentDisk, AgentView, Observed, Tabled};
+
+/// The entries that claim an lvstore, as node and disk.
+pub(super) fn claims<'a>(observed: &'a Observed, uuid: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+    observed.nodes.entries().flat_map(move |(name, node)| {
+        let disks = node.status.iter().flat_map(|status| &status.disk_status);
+        disks
+            .filter(move |(_, disk)| !uuid.is_empty() && disk.disk_uuid == uuid)
+            .map(move |(disk, _)| (name, disk.as_str()))
+    })
+}
+
+/// The changes to a node's spec that keep existing data usable and safe from formatting.
+pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
+    let name = node.name_any();
+    for disk in node.spec.disks.values_mut().filter(|disk| disk.released) {
+        (disk.create, disk.erase) = (false, String::new());
+    }
+    // An admission policy allows only a node's own manager to add disks to it.
+    let Some(agent) = observed.agent(&name).filter(|_| name == observed.this_node.name) else { return };
+    // The default disk of a Node object that was recreated is imported.
+    if let Some((disk, default)) = &observed.this_node.default_disk
+        && agent.disks.get(disk).is_some_and(|seen| seen.reason == "NotEmpty" && !seen.found_uuid.is_empty())
+        && let Some(spec) = node.spec.disks.get_mut(disk)
+        && (&spec.path, spec.size, spec.erase.is_empty()) == (&default.path, default.size, true)
+    {
+        (spec.create, spec.size, spec.storage_reserved) = (false, 0, 0);
+    }
+    // So are its other disks, if the agent still uses them for replicas.
+    for (disk, seen) in &agent.disks {
+        let spec = spec_of(seen);
+        let is_known =
+            node.spec.disks.iter().any(|(other, declared)| other == disk || declared.place() == spec.place())
+                || node.status.as_ref().is_some_and(|status| status.disk_status.contains_key(disk));
+        if !is_known && has_replicas(agent, disk) && claims(observed, &seen.uuid).next().is_none() {
+            node.spec.disks.insert(disk.clone(), spec);
+        }
+    }
+}
+
+/// The spec that imports a disk at the place where its agent has it.
+pub(super) fn spec_of(seen: &AgentDisk) -> DiskSpec {
+    DiskSpec { path: seen.wish.path.clone(), nvme: seen.wish.nvme.clone(), ..DiskSpec::of(seen.wish.type_) }
+}
+
+fn has_replicas(agent: &AgentView, disk: &str) -> bool {
+    agent.replicas.values().any(|replica| replica.disk == disk)
+}
+
+/// The call by which an agent gives up a disk. Without `release`, the agent rejects it while replicas are on the disk.
+pub(super) fn give_up(agent: &AgentView, disk: &str, release: bool) -> AgentCall {
+    let (has_replicas, disk) = (has_replicas(agent, disk), disk.to_owned());
+    if release && has_replicas { AgentCall::ReleaseDisk { disk } } else { AgentCall::RemoveDisk { disk } }
+}
+
+/// Why a disk is not released yet: an attached volume would lose its last in-sync replica.
+pub(super) fn release_obstacle(observed: &Observed, node: &str, disk: &str) -> Option<String> {
+    let agent = observed.agent(node)?;
+    let is_staying = |name: &String| {
+        let Some(replica) = observed.replicas.get(name) else { return false };
+        let spec =
+            observed.nodes.get(&replica.spec.node_id).and_then(|node| node.spec.disks.get(&replica.spec.disk_id));
+        spec.is_some_and(|spec| !spec.released)
+    };
+    let running = agent.replicas.iter().filter(|(_, seen)| seen.disk == disk && seen.state == InstanceState::Running);
+    running.filter(|(_, seen)| observed.engine_of(&seen.volume).is_some()).find_map(|(name, seen)| {
+        let config = observed.volumes.get(&seen.volume)?.status.as_ref()?.config.as_ref()?;
+        (config.is_in_sync(name) && !config.in_sync.iter().any(is_staying)).then(|| {
+            let volume = &seen.volume;
+            format!("the release waits, because it holds the last in-sync replica of attached volume {volume}; run `addax volume detach {volume}`")
+        })
+    })
+}
+
+/// Reason and message of a disk that is being released. Ends its claim once the disk is closed.
+pub(super) fn release(
+    observed: &Observed,
+    (node, disk): (&str, &str),
+    is_alive: bool,
+    status: &mut DiskStatus,
+) -> (&'static str, String) {
+    let is_closed = match observed.agent(node) {
+        Some(agent) => !agent.disks.contains_key(disk),
+        None => !is_alive || status.disk_uuid.is_empty(),
+    };
+    if !is_closed {
+        return (
+            DISK_REMOVING,
+            format!("waiting for the agent of node {node} to close the disk, or for the node to go down"),
+        );
+    }
+    *status = DiskStatus { conditions: std::mem::take(&mut status.conditions), ..DiskStatus::default() };
+    (DISK_RELEASED, "the disk was released; `addax disk import` adds it to a node with its replicas".to_owned())
+}
+
+/// Why a disk whose lvstore belongs to another entry is not used, and what to do.
+pub(super) fn duplicate(node: &str, spec: &DiskSpec, (holder, disk): (&str, &str)) -> String {
+    let fix = match holder == node {
+        true => format!("addax disk set-path {node} {disk} {}", spec.place_option()),
+        false => format!("addax disk release {holder} {disk}"),
+    };
+    format!(
+        "disk '{disk}' of node '{holder}' has the same lvstore or namespace, and a duplicate is never used; if that disk has moved here, run `{fix}`"
+    )
+}
+
+/// The agent's message about a disk that is not at its place, followed by the command that fixes that.
+pub(super) fn with_remedy(
+    observed: &Observed,
+    (node, disk): (&str, &str),
+    spec: &DiskSpec,
+    seen: &AgentDisk,
+) -> String {
+    let (place, found) = (spec.place_option(), seen.found_uuid.as_str());
+    let remedy = match (seen.reason.as_str(), claims(observed, found).next()) {
+        ("DeviceMissing", _) => {
+            format!("if its path has changed, run `addax disk set-path {node} {disk} --{} PATH`", spec.type_.as_str())
+        }
+        ("DeviceChanged", _) if found == seen.uuid => {
+            format!(
+                "it holds this disk's lvstore; to accept it, set spec.disks.{disk}.device of the Node to {}",
+                seen.device
+            )
+        }
+        ("DiskChanged" | "DeviceChanged", Some((holder, other))) if holder == node => {
+            format!("that is disk {other} of this node; run `addax disk set-path {node} {other} {place}`")
+        }
+        ("DiskChanged" | "DeviceChanged", _) if !found.is_empty() => {
+            format!("if that disk has moved here, run `addax disk import {node} NEW-NAME {place}`")
+        }
+        _ => return seen.message.clone(),
+    };
+    format!("{}; {remedy}", seen.message)
+}
+
+/// Moves the Replica objects whose data the agent has found on a disk that now holds the claim to their lvstore.
+pub(crate) fn follow(observed: &Observed, node: &str, agent: &AgentView) -> Vec<Action> {
+    let claimed = |node: &str, disk: &str| {
+        let status = observed.nodes.get(node)?.status.as_ref()?.disk_status.get(disk)?;
+        Some(status.disk_uuid.as_str()).filter(|uuid| !uuid.is_empty())
+    };
+    let moved =
+        agent.replicas.iter().filter(|(_, seen)| seen.state == InstanceState::Running).filter_map(|(name, seen)| {
+            let replica = observed.replicas.get(name)?;
+            let (here, there) = (claimed(node, &seen.disk)?, claimed(&replica.spec.node_id, &replica.spec.disk_id));
+            // An object of an earlier version does not know its lvstore. It follows if its old disk is gone.
+            let own = replica.status.as_ref().map(|status| status.disk_uuid.as_str()).filter(|uuid| !uuid.is_empty());
+            let follows = there != Some(here) && own.map_or(there.is_none(), |own| own == here);
+            let patch =
+                json!({"metadata": {"labels": {LABEL_NODE: node}}, "spec": {"nodeID": node, "diskID": seen.disk}});
+            follows.then(|| Action::PatchSpec { object: replica.reference(), patch })
+        });
+    moved.collect()
+}
+
+#[cfg(test)]
+mod tests;

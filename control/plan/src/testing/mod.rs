@@ -1,0 +1,4 @@
+//! Object builders and a simulated cluster, for tests.
+
+pub(crate) mod builders;
+mod world;

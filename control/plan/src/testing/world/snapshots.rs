@@ -1,0 +1,328 @@
+//! Snapshots in the small cluster: what replicas have under which name, and every way in which an attempt can end.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use addax_api::condition;
+use addax_api::revert::{RevertPhase, RevertRequest};
+use addax_api::snapshot::CONDITION_COMPLETE;
+
+use super::*;
+use crate::model::action::{Revert, SnapshotCopying};
+use crate::snapshot::unwanted;
+use crate::testing::builders::snapshot;
+
+/// The word with which agents say that an attempt is over.
+pub(super) const NO_SNAPSHOT: &str = "there is no such snapshot";
+
+/// How the next attempt ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    /// Some replica refuses; what the first one took stays there.
+    Refused,
+    /// It is recorded, and nobody hears of it.
+    Unheard,
+    /// The agent does nothing, and nobody hears of it.
+    Nothing,
+}
+
+pub(super) fn fate() -> impl Strategy<Value = Fate> {
+    prop_oneof![Just(Fate::Refused), Just(Fate::Unheard), Just(Fate::Nothing)]
+}
+
+/// What replicas have, by name.
+#[derive(Debug, Default)]
+pub(super) struct Stored {
+    on: BTreeMap<String, BTreeSet<String>>,
+    /// Those that replicas have missed and got from others.
+    copied: BTreeSet<(String, String)>,
+    pub(super) fates: VecDeque<Fate>,
+    made: u32,
+}
+
+impl Stored {
+    pub(super) fn forget(&mut self, replica: &str) {
+        self.on.remove(replica);
+        self.copied.retain(|(of, _)| of != replica);
+    }
+
+    pub(super) fn has(&self, replica: &str, uuid: &str) -> bool {
+        self.on.get(replica).is_some_and(|names| names.contains(uuid))
+    }
+}
+
+impl World {
+    pub(super) fn want_snapshot(&mut self) {
+        self.snapshots.made += 1;
+        let name = format!("s{}", self.snapshots.made);
+        self.truth = self.truth.clone().with(snapshot(&name, "v").made(i64::from(self.snapshots.made)));
+    }
+
+    /// The agent tells what a replica has.
+    pub(super) fn tell_snapshots(&mut self, node: &str, replica: &str) {
+        let names = self.snapshots.on.get(replica).cloned().unwrap_or_default();
+        let sizes = names.iter().map(|name| (name.clone(), self.space.of_snapshot(replica, name).max(1))).collect();
+        if let Some(view) = self.agent(node).replicas.get_mut(replica) {
+            view.snapshots = Some(sizes);
+        }
+        let copied =
+            self.snapshots.copied.iter().filter(|(of, _)| of == replica).map(|(_, uuid)| uuid.clone()).collect();
+        if let Some(view) = self.agent(node).replicas.get_mut(replica) {
+            view.copied = copied;
+        }
+    }
+
+    /// The agent gets a snapshot for a replica, at once.
+    pub(super) fn copy_snapshot(&mut self, node: &str, copy: &SnapshotCopying) -> Result<(), &'static str> {
+        let SnapshotCopying { replica, snapshot, base, holders, .. } = copy;
+        let wanted = self.truth.snapshots.iter().find(|object| {
+            object.status.as_ref().is_some_and(|status| status.uuid == *snapshot) && !object.is_deleting()
+        });
+        let recorded = wanted.and_then(|object| object.status.clone()).expect("a snapshot is copied that is none");
+        for (holder, _) in holders {
+            assert!(
+                recorded.replicas.contains_key(holder) && holder != replica,
+                "{holder} gives what it does not have"
+            );
+            assert!(base.is_empty() || self.snapshots.has(holder, base), "{holder} does not have the base {base}");
+        }
+        if !holders.iter().any(|(holder, _)| self.is_reachable(holder) && self.snapshots.has(holder, snapshot)) {
+            return Err("no holder can be reached");
+        }
+        if self.clones.gets(replica) {
+            self.clones.got(replica, snapshot);
+            self.agent(node).replicas.get_mut(replica).unwrap().state = InstanceState::Running;
+            self.tell_source(node, replica);
+            return Ok(());
+        }
+        assert!(base.is_empty() || self.snapshots.has(replica, base), "{replica} does not have the base {base}");
+        self.reserve_copy(node, replica, snapshot)?;
+        self.snapshots.on.entry(replica.clone()).or_default().insert(snapshot.clone());
+        self.snapshots.copied.insert((replica.clone(), snapshot.clone()));
+        self.tell_snapshots(node, replica);
+        Ok(())
+    }
+
+    fn put_snapshot(&mut self, replica: &str, uuid: &str) {
+        self.snapshots.on.entry(replica.to_owned()).or_default().insert(uuid.to_owned());
+        for node in self.up.clone() {
+            self.tell_snapshots(&node, replica);
+        }
+    }
+
+    pub(super) fn take_snapshot(&mut self, node: &str, volume: &str, uuid: &str) -> Result<(), &'static str> {
+        if !self.is_current(node, volume) {
+            return Err("the volume is not open");
+        }
+        let config = self.config(volume).unwrap();
+        if config.snapshots.last == uuid {
+            return Ok(());
+        }
+        let members = config.in_sync.clone();
+        let fate = self.snapshots.fates.pop_front();
+        if fate == Some(Fate::Nothing) {
+            return Err("no answer");
+        }
+        let refuses = |member: &String| !self.is_reachable(member) || self.snapshots.has(member, uuid);
+        if members.iter().any(refuses) || fate == Some(Fate::Refused) {
+            let reached = members.iter().find(|member| self.is_reachable(member)).cloned();
+            reached.iter().for_each(|member| self.put_snapshot(member, uuid));
+            return Err(NO_SNAPSHOT);
+        }
+        self.reserve_snapshot(&members, uuid)?;
+        members.iter().for_each(|member| self.put_snapshot(member, uuid));
+        self.swap(volume, |config| {
+            config.snapshots.version += 1;
+            config.snapshots.last = uuid.to_owned();
+            config.snapshots.replicas = members;
+        });
+        if fate == Some(Fate::Unheard) { Err("no answer") } else { Ok(()) }
+    }
+
+    pub(super) fn want_revert(&mut self, id: &str, name: &str) {
+        let mut object = self.truth.volumes.get("v").unwrap().clone();
+        object.spec.revert = Some(RevertRequest { id: id.to_owned(), snapshot: name.to_owned(), not_after: None });
+        self.truth.volumes.put(Arc::new(object));
+    }
+
+    /// The record names the head, and the engine opens the volume anew.
+    pub(super) fn revert(&mut self, node: &str, revert: &Revert) -> Result<(), &'static str> {
+        let volume = &revert.volume;
+        if !self.is_current(node, volume) {
+            return Err("the volume is not open");
+        }
+        let config = self.config(volume).unwrap();
+        if config.snapshots.head == revert.head {
+            return Ok(());
+        }
+        assert!(self.truth.agents[node].engines[volume].allowed_hosts.is_empty(), "hosts are allowed");
+        let fate = self.snapshots.fates.pop_front();
+        if fate == Some(Fate::Nothing) {
+            return Err("no answer");
+        }
+        let prepared: Vec<String> =
+            config.in_sync.iter().filter(|member| revert.holders.contains(member)).cloned().collect();
+        let lacks = |member: &String| !self.snapshots.has(member, &revert.snapshot);
+        if prepared.is_empty() || prepared.iter().any(lacks) || fate == Some(Fate::Refused) {
+            return Err(NO_SNAPSHOT);
+        }
+        let epoch = config.epoch + 1;
+        self.swap(volume, |config| {
+            config.snapshots.version += 1;
+            config.snapshots.head.clone_from(&revert.head);
+            config.snapshots.head_of.clone_from(&revert.snapshot);
+            config.in_sync.clone_from(&prepared);
+            config.epoch = epoch;
+        });
+        let engine = self.agent(node).engines.get_mut(volume).unwrap();
+        engine.epoch = epoch;
+        for (_, member) in engine.replicas.iter_mut().filter(|(name, _)| !prepared.contains(name)) {
+            member.mode = MemberMode::Out;
+        }
+        if fate == Some(Fate::Unheard) { Err("no answer") } else { Ok(()) }
+    }
+
+    pub(super) fn delete_snapshot(&mut self, node: &str, replica: &str, uuid: &str) {
+        self.check_deletion(replica, uuid);
+        self.space.forget_snapshot(replica, uuid);
+        if let Some(names) = self.snapshots.on.get_mut(replica) {
+            names.remove(uuid);
+        }
+        self.snapshots.copied.remove(&(replica.to_owned(), uuid.to_owned()));
+        self.tell_snapshots(node, replica);
+    }
+
+    /// Replicas have what ready snapshots say, and each name is one snapshot's.
+    pub(super) fn check_snapshots(&self) {
+        let mut names = BTreeSet::new();
+        for object in self.truth.snapshots.iter().filter(|object| !object.is_deleting()) {
+            let status = object.status.clone().unwrap_or_default();
+            if status.uuid.is_empty() {
+                continue;
+            }
+            assert!(names.insert(status.uuid.clone()), "{} is the name of two snapshots", status.uuid);
+            for replica in status.replicas.keys().filter(|name| self.truth.replicas.get(name).is_some()) {
+                let has = self.snapshots.has(replica, &status.uuid);
+                assert!(has, "{replica} does not have {}: {status:?}", object.name_any());
+            }
+        }
+    }
+
+    /// With the volume attached every wish is fulfilled, and nothing is left of what nobody wants.
+    pub(super) fn assert_snapshots_settled(&self) {
+        for object in self.truth.snapshots.iter() {
+            let status = object.status.clone().unwrap_or_default();
+            assert!(!object.is_deleting(), "{} stays: {status:?}", object.name_any());
+            assert!(status.is_taken() && status.attempt.is_none(), "{}: {status:?}", object.name_any());
+            let config = self.config(&object.spec.volume).unwrap();
+            let lacks = config.in_sync.iter().find(|name| !self.snapshots.has(name, &status.uuid));
+            assert!(!status.ready || lacks.is_none(), "{lacks:?} never got {}: {status:?}", object.name_any());
+        }
+        let unwanted = unwanted(&self.truth, "v");
+        for (replica, names) in self.snapshots.on.iter().filter(|(name, _)| self.truth.replicas.get(name).is_some()) {
+            let left: Vec<&String> = names.iter().filter(|name| unwanted.contains(*name)).collect();
+            assert!(left.is_empty(), "{replica} still has {left:?}");
+        }
+    }
+}
+
+pub(super) fn ready(world: &World, name: &str) -> bool {
+    world.truth.snapshots.get(name).unwrap().status.as_ref().is_some_and(|status| status.ready)
+}
+
+#[test]
+fn snapshots_are_taken_one_after_the_other_and_go_with_all_that_they_left() {
+    let mut world = world_with_volume();
+    (0..3).for_each(|_| world.want_snapshot());
+    world.snapshots.fates = [Fate::Refused, Fate::Unheard, Fate::Nothing].into();
+    world.want("v", Some("n1"));
+    world.settle();
+    world.assert_snapshots_settled();
+    let version = |world: &World, name: &str| {
+        let status = world.truth.snapshots.get(name).unwrap().status.clone().unwrap();
+        assert_eq!(status.replicas.len(), 3);
+        assert!(status.replicas.values().all(|holder| holder.seen && holder.allocated_bytes == 1));
+        (status.tree_version, status.parent)
+    };
+    assert_eq!(version(&world, "s1"), (1, String::new()));
+    assert_eq!(version(&world, "s2"), (2, "s1".to_owned()));
+    assert_eq!(version(&world, "s3"), (3, "s2".to_owned()));
+
+    world.delete(Kind::Snapshot, "s2");
+    world.settle();
+    assert!(world.truth.snapshots.get("s2").is_none());
+    assert_eq!(version(&world, "s3"), (3, "s1".to_owned()));
+    assert!(world.snapshots.on.values().all(|names| names.len() == 2), "{:?}", world.snapshots);
+
+    world.want("v", None);
+    world.settle();
+    world.delete(Kind::Volume, "v");
+    world.settle();
+    assert!(world.truth.snapshots.is_empty() && world.truth.volumes.is_empty());
+}
+
+#[test]
+fn a_snapshot_goes_from_a_node_that_was_down_once_it_is_back_and_its_object_waits_for_that() {
+    let mut world = world_with_volume();
+    world.want("v", Some("n1"));
+    world.want_snapshot();
+    world.settle();
+    let away = world.truth.replicas.iter().map(|replica| replica.spec.node_id.clone()).find(|node| node != "n1");
+    let away = away.unwrap();
+    world.power_off(&away);
+    (0..20).for_each(|_| _ = world.tick());
+    world.delete(Kind::Snapshot, "s1");
+    (0..40).for_each(|_| _ = world.tick());
+    assert!(world.truth.snapshots.get("s1").is_some());
+    assert_eq!(world.snapshots.on.values().filter(|names| !names.is_empty()).count(), 1);
+    world.power_on(&away);
+    world.settle();
+    assert!(world.truth.snapshots.get("s1").is_none());
+    assert!(world.snapshots.on.values().all(BTreeSet::is_empty));
+}
+
+#[test]
+fn a_copy_that_is_made_later_gets_all_snapshots_from_the_oldest_on() {
+    let mut world = world_with_volume();
+    world.want("v", Some("n1"));
+    (0..3).for_each(|_| world.want_snapshot());
+    world.settle();
+    let lost = world.truth.replicas.iter().find(|replica| replica.spec.node_id != "n1").unwrap().name_any();
+    world.delete(Kind::Replica, &lost);
+    world.settle();
+    world.assert_snapshots_settled();
+    for name in ["s1", "s2", "s3"] {
+        let status = world.truth.snapshots.get(name).unwrap().status.clone().unwrap();
+        assert!(status.replicas.len() == 3 && !status.replicas.contains_key(&lost), "{status:?}");
+        let complete = condition::get(&status.conditions, CONDITION_COMPLETE).unwrap();
+        assert_eq!(complete.reason, "OnAllCopies");
+    }
+}
+
+#[test]
+fn a_detached_volume_is_reverted_whatever_attempts_come_to_and_the_tree_has_a_branch() {
+    let mut world = world_with_volume();
+    world.want("v", Some("n1"));
+    (0..2).for_each(|_| world.want_snapshot());
+    world.settle();
+    world.want("v", None);
+    world.settle();
+    world.snapshots.fates = [Fate::Refused, Fate::Nothing, Fate::Unheard].into();
+    world.want_revert("r1", "s1");
+    world.settle();
+    let status = world.status("v");
+    let revert = status.revert.clone().unwrap();
+    assert_eq!((revert.phase, revert.attempts), (RevertPhase::Reverted, 2), "{revert:?}");
+    let config = status.config.unwrap();
+    assert_eq!((config.snapshots.head, config.snapshots.version), (revert.head, 3));
+    assert_eq!(status.state, VolumeState::Detached, "it is left as it was");
+
+    // What is taken now grows out of the first one, and so does the second.
+    world.want("v", Some("n2"));
+    world.want_snapshot();
+    world.settle();
+    let parent = |world: &World, name: &str| world.truth.snapshots.get(name).unwrap().status.clone().unwrap().parent;
+    assert_eq!((parent(&world, "s2"), parent(&world, "s3")), ("s1".to_owned(), "s1".to_owned()));
+    world.delete(Kind::Snapshot, "s1");
+    world.settle();
+    assert_eq!((parent(&world, "s2"), parent(&world, "s3")), (String::new(), String::new()));
+}

@@ -1,0 +1,171 @@
+//! Copies of a complete, attached volume move to better places: to the node that serves it (data locality), apart from each
+//! other, and off disks that are nearly full (auto-balance).
+//!
+//! *Flow.* A move is one copy more, and then one less. [`step`] makes a replica where it would be better than one of the
+//! present ones; as long as that is so it is [`incoming`], and `replenish` has it rebuilt; with a copy too many, `replenish`
+//! removes the one without which the others stand best. Nothing is written down about a move: it is seen from the objects.
+//!
+//! *Invariants.* The volume never has fewer copies for it. A volume has one move at a time, and each lowers its [`Flaws`], so
+//! that nothing moves back and forth. Copies that share data with clones stay, unless hosts wait for them.
+//!
+//! *When things fail.* A rebuild that fails is repeated with the usual waits. A replica that is no improvement any more is
+//! removed like any that is not needed; a hopeless one only after a while, so that the same move is not begun again at once.
+
+use addax_api::placement::{AutoBalance, DataLocality};
+use addax_api::volume::{CONDITION_LOCAL, VolumeConfig, VolumeState};
+use addax_api::{Replica, ResourceExt, condition};
+use jiff::Timestamp;
+
+use super::{evict, replenish};
+use crate::model::action::{Action, Severity};
+use crate::model::observed::Tabled;
+use crate::model::patch;
+use crate::scheduler::{Flaws, NoPlace, Place, Request, Scheduler};
+use crate::source::{self, Begin};
+use crate::volume::{Pass, give_up_at};
+
+/// How long after a move whose rebuilds have all failed the next one may begin, in seconds.
+const AGAIN_AFTER_SECONDS: i64 = 3600;
+
+/// The node that should have a copy: where the volume is attached for hosts, if it wants that.
+pub(crate) fn local_node<'a>(pass: &Pass<'a>) -> Option<&'a str> {
+    let spec = Some(&pass.old.spec).filter(|spec| spec.data_locality != DataLocality::Disabled)?;
+    let mut tickets = pass.observed.attachments.get(pass.name)?.spec.tickets.values();
+    tickets.any(|ticket| ticket.node_id == spec.node_id && ticket.type_.is_for_hosts()).then_some(&spec.node_id)
+}
+
+fn flaws(pass: &Pass<'_>, copies: &[&Replica]) -> Flaws {
+    Flaws::of(pass.observed, &replenish::request(pass, copies.iter().copied().map(Place::of).collect()))
+}
+
+/// The request for a copy in the stead of one of these.
+pub(crate) fn without<'a>(pass: &Pass<'a>, copies: &[&Replica], one: &Replica) -> Request<'a> {
+    let others = copies.iter().copied().filter(|copy| copy.metadata.name != one.metadata.name);
+    replenish::request(pass, others.map(Place::of).collect())
+}
+
+/// Whether hosts have to wait for the copy to come to their node. Those that are served already go on.
+pub(crate) fn hosts_wait(pass: &Pass<'_>) -> bool {
+    let is_strict = pass.old.spec.data_locality == DataLocality::StrictLocal;
+    let is_remote = |config| flaws(pass, &pass.in_sync(config).collect::<Vec<_>>()).remote;
+    is_strict && pass.state() != VolumeState::Attached && pass.config().is_some_and(is_remote)
+}
+
+/// The copies of a volume that has just as many as it wants, and would have them elsewhere.
+struct Restless<'p> {
+    copies: Vec<&'p Replica>,
+    flaws: Flaws,
+    balances: bool,
+}
+
+impl<'p> Restless<'p> {
+    fn of(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<Self> {
+        let spec = &pass.old.spec;
+        let balances = spec.replica_auto_balance.unwrap_or(pass.settings.replica_auto_balance) != AutoBalance::Disabled;
+        if !balances && spec.data_locality == DataLocality::Disabled {
+            return None;
+        }
+        let (copies, wanted) = (pass.in_sync(config).collect::<Vec<_>>(), spec.number_of_replicas as usize);
+        let is_complete = copies.len() == wanted && evict::staying(pass, config).len() == wanted;
+        let flaws = flaws(pass, &copies);
+        (is_complete && (flaws.remote || (balances && flaws != Flaws::default()))).then_some(Self {
+            copies,
+            flaws,
+            balances,
+        })
+    }
+
+    fn movable(&self, pass: &Pass<'_>) -> impl Iterator<Item = &'p Replica> {
+        self.copies.iter().copied().filter(|copy| hosts_wait(pass) || !source::is_linked(pass.observed, copy))
+    }
+
+    fn gains(&self, after: Flaws) -> bool {
+        after < self.flaws && (self.balances || !after.remote)
+    }
+
+    /// The best place for another copy in the stead of this one, and the flaws then.
+    fn instead_of(&self, pass: &Pass<'_>, copy: &Replica, only_local: bool) -> Result<(Flaws, Place), NoPlace> {
+        let mut request = without(pass, &self.copies, copy);
+        request.only_local |= only_local;
+        let place = Scheduler::new(pass.observed, &pass.settings, pass.now).place(&request)?;
+        Ok((Flaws::with(pass.observed, &request, &place), place))
+    }
+}
+
+/// The replica that is on its way to take the place of a copy in a worse one.
+pub(crate) fn incoming(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
+    let now = Restless::of(pass, config)?;
+    let is_better = |new: &Replica| {
+        now.movable(pass).any(|old| {
+            let mut request = without(pass, &now.copies, old);
+            request.beside.push(Place::of(new));
+            now.gains(Flaws::of(pass.observed, &request))
+        })
+    };
+    let mut outside = pass.replicas.iter().filter(|(name, _)| !config.is_in_sync(name));
+    let goes_on = |new| replenish::is_at_hand(pass, new) && abandoned_at(new).is_none_or(|due| due > pass.now);
+    outside.find(|(_, new)| goes_on(new) && is_better(new)).map(|(name, _)| name.clone())
+}
+
+/// When the move to a replica that is broken, or cannot be rebuilt, is over.
+fn abandoned_at(new: &Replica) -> Option<Timestamp> {
+    let failed = new.spec.last_failed_at.as_ref().filter(|_| replenish::is_exhausted(new));
+    give_up_at(new).or(failed.map(|at| patch::after(at.0, AGAIN_AFTER_SECONDS)))
+}
+
+/// Whether a replica may stay for any time although nobody wants it: its node is down, or clones rest on it.
+fn lingers(pass: &Pass<'_>, copy: &Replica) -> bool {
+    !pass.is_node_up(&copy.spec.node_id)
+        || (copy.is_deleting() && source::keeps(pass.observed, &copy.name_any()).is_some())
+}
+
+/// Begins the move that gains most, if none is under way.
+pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    let due = incoming(pass, config).and_then(|name| abandoned_at(pass.replicas.get(&name)?));
+    pass.actions.extend(due.map(Action::RequeueAt));
+    let is_extra = |(name, copy): (&String, &Replica)| {
+        !config.is_in_sync(name) && !pass.is_discarded(name) && !lingers(pass, copy)
+    };
+    let Some(now) = Restless::of(pass, config).filter(|_| !pass.replicas.iter().any(is_extra)) else { return };
+    let moves = now.movable(pass).filter_map(|old| {
+        let (after, place) = now.instead_of(pass, old, !now.balances).ok()?;
+        let only_relieves = Flaws { pressed: now.flaws.pressed, ..after } == now.flaws;
+        (now.gains(after) && !(only_relieves && is_being_relieved(pass, old))).then_some((after, place))
+    });
+    if let Some((_, place)) = moves.min_by_key(|(after, _)| *after) {
+        let message = format!("a copy moves to {}/{}, which is a better place", place.node, place.disk);
+        replenish::make(pass, vec![Begin::empty(place)]);
+        pass.actions.push(patch::event(pass.old, Severity::Normal, "Moving", message));
+    }
+}
+
+/// Whether another volume on the copy's disk has a move under way, which may be all that the disk needs.
+fn is_being_relieved(pass: &Pass<'_>, copy: &Replica) -> bool {
+    let observed = pass.observed;
+    let beside = observed.replicas.on_node(&copy.spec.node_id).filter(|other| other.spec.disk_id == copy.spec.disk_id);
+    beside.filter_map(|other| observed.volumes.get(&other.spec.volume_name)).any(|volume| {
+        let copies = observed.replicas.of_volume(&volume.name_any());
+        let copies = copies.filter(|copy| copy.spec.failed_at.is_none() && !lingers(pass, copy));
+        !volume.spec.node_id.is_empty() && copies.count() > volume.spec.number_of_replicas as usize
+    })
+}
+
+/// Says whether the volume has the local copy that it wants, or why not.
+pub(crate) fn judge(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    let Some(node) = local_node(pass) else {
+        condition::remove(&mut pass.status().conditions, CONDITION_LOCAL);
+        return;
+    };
+    if !flaws(pass, &pass.in_sync(config).collect::<Vec<_>>()).remote {
+        return pass.set_condition(CONDITION_LOCAL, true, "Local", "");
+    }
+    let (reason, message) = match Restless::of(pass, config).filter(|_| incoming(pass, config).is_none()) {
+        None => ("Moving", format!("no copy on {node} is in sync yet")),
+        Some(now) => match now.movable(pass).map(|old| now.instead_of(pass, old, true)).min_by_key(Result::is_err) {
+            None => ("Linked", "its copies share their data with other volumes, and stay with it".to_owned()),
+            Some(Err(no_place)) => ("NoPlace", no_place.to_string()),
+            Some(Ok(_)) => ("Moving", format!("no copy on {node} is in sync yet")),
+        },
+    };
+    pass.set_condition(CONDITION_LOCAL, false, reason, &message);
+}

@@ -1,0 +1,152 @@
+//! Making the volume as large as `spec.size` wants it (rule 20, ADR 15). The condition `Expanded` says what it waits for.
+//!
+//! *States.*
+//! ```text
+//!           the disks of the readable         the engine runs, and          the record
+//!           in-sync replicas have space       its replicas have grown       has the size
+//! request ───────────────────────────▶ Growing ──────────────────▶ Growing ──────────▶ done: no condition
+//!   NoRoom: a disk is too small       (replicas)                  (volume)
+//!   Waiting: for the engine, for a rebuild, or for an unavailable replica to leave the in-sync set
+//! ```
+//!
+//! *Flow.* Replicas grow first, by their own objects' `spec.size`. Then the agent of the engine's node has the mirror expand the
+//! volume while it serves. Only an engine changes the record, so a detached volume is attached for that by `maintenance`. Replicas
+//! that are not in sync, such as those of a dead node, do not delay the expansion.
+//!
+//! *Invariants.*
+//! - Either all readable in-sync replicas are asked to grow or none. What an attempt has left larger does no harm, and is used by
+//!   the next.
+//! - A copy that is smaller than the record, as it was away, is made larger before it is used again (rule 10).
+//! - Nothing shrinks. A size that the volume does not have yet can be taken back.
+//!
+//! *When things fail.* Every pass looks at what is there. A refusal of the engine stands in the condition, and it is asked again
+//! when the delay is over.
+
+use addax_api::volume::{CONDITION_EXPANDED, VolumeConfig, VolumeStatus};
+use addax_api::{Replica, ResourceExt, condition};
+
+use super::{Pass, members, revert};
+use crate::health::{self, named};
+use crate::model::action::{Action, AgentCall, CallTarget};
+use crate::model::observed::Tabled;
+use crate::model::predicates::attachment_obstacle;
+use crate::scheduler::{NoRoom, Scheduler, bytes};
+
+const NO_ROOM: &str = "NoRoom";
+const CANNOT_SHRINK: &str = "CannotShrink";
+
+/// Whether an expansion is pending that an engine can carry out.
+pub(crate) fn needs_engine(pass: &Pass<'_>) -> bool {
+    pass.condition(CONDITION_EXPANDED)
+        .is_some_and(|pending| ![NO_ROOM, CANNOT_SHRINK].contains(&pending.reason.as_str()))
+}
+
+/// Why the volume is not as large as wanted: a word and a sentence.
+struct Held(&'static str, String);
+
+pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    if pass.old.is_deleting() {
+        return;
+    }
+    let is_kept = |replica: &&Replica| !replica.is_deleting() && !pass.is_discarded(&replica.name_any());
+    let kept: Vec<String> = pass.replicas.values().filter(is_kept).map(ResourceExt::name_any).collect();
+    want(pass, config.size, &kept);
+    let wanted = pass.new.spec.size;
+    if wanted == config.size {
+        condition::remove(&mut pass.status().conditions, CONDITION_EXPANDED);
+        return;
+    }
+    let Held(reason, message) = if wanted < config.size {
+        let has = bytes(config.size);
+        Held(CANNOT_SHRINK, format!("the volume has {has} and keeps them: at least {} is allowed", config.size))
+    } else {
+        grow(pass, config, wanted)
+    };
+    pass.set_condition(CONDITION_EXPANDED, false, reason, &message);
+}
+
+/// Requests that these replicas have at least `size` bytes.
+fn want(pass: &mut Pass<'_>, size: i64, names: &[String]) {
+    for (_, replica) in pass.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
+        replica.spec.size = replica.spec.size.max(size);
+    }
+}
+
+/// The next step towards a larger size, and what is waited for then.
+fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
+    let volume = pass.name;
+    let readable: Vec<&Replica> = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).collect();
+    let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
+    let refused: Result<(), NoRoom> = readable.iter().try_for_each(|replica| scheduler.grow(replica, wanted));
+    if let Err(why) = refused {
+        let cancel = format!("addax volume expand {volume} {}", config.size);
+        let message = format!("{why}; free space on that disk, or cancel the expansion with `{cancel}`");
+        return Held(if why.is_lasting() { NO_ROOM } else { "Waiting" }, message);
+    }
+    if readable.is_empty() {
+        return Held("Waiting", super::report::no_source(pass, config));
+    }
+    let readable: Vec<String> = readable.into_iter().map(ResourceExt::name_any).collect();
+    want(pass, wanted, &readable);
+    if !members::serving(pass) {
+        let tickets = pass.observed.attachments.get(volume).and_then(|found| found.status.as_ref());
+        let why = crate::attachment::obstacle(tickets).or(attachment_obstacle(&pass.new));
+        return Held("Waiting", format!("waiting for the volume's engine: {}", why.unwrap_or("it is being started")));
+    }
+    if !config.rebuilding.is_empty() {
+        let targets = config.rebuilding.join(", ");
+        return Held("Waiting", format!("waiting for the rebuild of {targets}; `addax volume show {volume}` shows it"));
+    }
+    let is_small = |replica: &&Replica| replica.status.as_ref().is_none_or(|status| status.size < wanted);
+    let blocking = |replica: &&Replica| is_small(replica) || !pass.is_readable(replica);
+    let held = pass.in_sync(config).filter(blocking).map(|replica| {
+        match (pass.fault(replica), health::agent_message(replica)) {
+            (Some(fault), _) if !fault.is_readable() => Held("Waiting", fault.with_remedy()),
+            (_, "") => Held("Growing", format!("{} is being expanded", named(replica))),
+            (_, error) => {
+                let remedy = health::fix_on_node(&replica.spec.node_id);
+                Held("Waiting", format!("{} cannot be expanded ({error}); {remedy}", named(replica)))
+            }
+        }
+    });
+    let held = held.min_by_key(|Held(reason, _)| *reason == "Growing");
+    held.unwrap_or_else(|| ask(pass, config, wanted))
+}
+
+/// Has the engine do it.
+fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
+    let to = bytes(wanted);
+    if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
+        let command = format!("addax volume move {} --node NODE", pass.name);
+        let text =
+            format!("upstream SPDK cannot expand a volume; `{command}` moves it to a node that runs addax-engine");
+        return Held("NotSupported", text);
+    }
+    if revert::is_under_way(pass) {
+        return Held("Waiting", "the volume is being reverted to a snapshot".to_owned());
+    }
+    let Some((node, agent)) = revert::engine_agent(pass) else {
+        let node = &pass.new.spec.node_id;
+        return Held("Waiting", format!("the agent of node {node} does not respond; {}", health::revive_node(node)));
+    };
+    let target = CallTarget::Expansion(pass.name.to_owned(), wanted);
+    let failure = agent.failures.get(&target);
+    match failure.filter(|failure| pass.now < failure.retry_at) {
+        Some(failure) => pass.actions.push(Action::RequeueAt(failure.retry_at)),
+        None => {
+            let call = AgentCall::ExpandVolume { volume: pass.name.to_owned(), size_bytes: wanted };
+            pass.actions.push(Action::Agent { node: node.clone(), call });
+        }
+    }
+    let from = bytes(config.size);
+    match failure {
+        Some(failure) => {
+            let remedy = health::fix_on_node(&node);
+            Held("Growing", format!("the expansion from {from} to {to} failed ({}); {remedy}", failure.message))
+        }
+        None => Held("Growing", format!("from {from} to {to}, while it serves")),
+    }
+}
+
+#[cfg(test)]
+mod tests;

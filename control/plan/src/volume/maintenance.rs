@@ -1,0 +1,130 @@
+//! Work on a detached volume. Only an engine takes snapshots, changes the membership record and rebuilds replicas, so the volume
+//! is attached for that work, without hosts, and detached again afterwards (ADR 36).
+//!
+//! *Rules.* The volume gets this module's ticket while there is work that can make progress: a snapshot, an expansion, the removal
+//! of a replica, or a rebuild. A rebuild counts if a replica is being evicted or deleted, if its disk has failed and can still be
+//! read, if it was rolled back, if earlier maintenance left a replica behind, or if offline rebuilding is enabled.
+//!
+//! *Invariants.* The ticket is removed as soon as another ticket can be served, so a user waits only for the engine to close. A
+//! volume without a readable in-sync replica is not attached.
+
+use addax_api::volume::{VolumeConfig, VolumeState};
+use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
+use addax_api::{Node, Replica, ResourceExt, condition, node};
+
+use super::replenish;
+use crate::model::action::Action;
+use crate::model::observed::Tabled;
+use crate::model::patch;
+use crate::scheduler::Place;
+use crate::volume::evict::{self, is_evicting};
+use crate::volume::{Pass, can_leave, expansion_needs_engine};
+use crate::{health, snapshot};
+
+/// The name of this module's ticket.
+pub(crate) const TICKET: &str = "maintenance";
+
+/// Adds or removes this module's ticket.
+pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    let Some(old) = pass.observed.attachments.get(pass.name).filter(|attachment| !attachment.is_deleting()) else {
+        return;
+    };
+    let is_own = |ticket: &Ticket| ticket.type_ == TicketType::Maintenance;
+    let present = old.spec.tickets.values().find(|ticket| is_own(ticket));
+    // A request for a node that is down must not keep data on a failing disk.
+    let is_viable = |ticket: &&Ticket| ticket.node_id == pass.old.spec.node_id || pass.is_node_up(&ticket.node_id);
+    let others = || old.spec.tickets.values().filter(|ticket| !is_own(ticket)).filter(is_viable);
+    let is_idle = others().next().is_none() && !pass.old.is_deleting();
+    let has_hosts = others().any(|ticket| ticket.type_.is_for_hosts());
+    // An engine that served hosts is closed first.
+    let may_begin = present.is_some() || pass.state() == VolumeState::Detached;
+    let node = if is_idle && may_begin && has_work(pass, config) {
+        let current = present.map(|ticket| ticket.node_id.clone());
+        current.filter(|node| can_serve(pass, node)).or_else(|| place(pass, config))
+    } else {
+        None
+    };
+    let is_complete = config.in_sync.len() >= pass.old.spec.number_of_replicas as usize;
+    if is_complete || has_hosts {
+        // An engine can still remove a replica while it closes.
+        let is_closing = pass.status().maintenance && !has_hosts;
+        pass.status().restore_redundancy = node.is_some() || is_closing;
+    }
+    let ticket =
+        node.map(|node_id| Ticket { type_: TicketType::Maintenance, node_id, parameters: TicketParameters::default() });
+    if ticket.as_ref() != present {
+        let mut new = old.clone();
+        new.spec.tickets.retain(|_, ticket| !is_own(ticket));
+        new.spec.tickets.extend(ticket.map(|ticket| (TICKET.to_owned(), ticket)));
+        pass.actions.extend(patch::patches(old, &new));
+    }
+}
+
+fn has_work(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
+    if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
+        return false;
+    }
+    let leaves_record = |replica: &Replica| match config.is_in_sync(&replica.name_any()) {
+        true => replica.is_deleting() && can_leave(pass, config, replica),
+        false => config.names(&replica.name_any()) && evict::is_leaving(pass.observed, replica),
+    };
+    let is_urgent = |replica: &Replica| config.names(&replica.name_any()) || is_evicting(pass.observed, replica);
+    pass.observed.snapshots.of_volume(pass.name).any(snapshot::needs_engine)
+        || expansion_needs_engine(pass)
+        || pass.in_sync(config).any(|replica| health::is_rolled_back(pass.observed, replica))
+        || pass.replicas.values().any(leaves_record)
+        || replenish::removable(pass, config).into_iter().any(is_urgent)
+        || can_rebuild(pass, config)
+}
+
+/// Whether missing replicas are rebuilt while the volume is detached.
+pub(crate) fn rebuilds_offline(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
+    let must_move = |replica: &Replica| match config.is_in_sync(&replica.name_any()) {
+        true => replica.is_deleting() || is_evicting(pass.observed, replica) || pass.is_at_risk(replica),
+        false => !replica.is_deleting() && is_evicting(pass.observed, replica),
+    };
+    pass.old.spec.offline_replica_rebuilding.unwrap_or(pass.settings.offline_replica_rebuilding)
+        || pass.old.status.as_ref().is_some_and(|status| status.restore_redundancy)
+        || pass.replicas.values().any(must_move)
+}
+
+/// Whether the volume lacks a replica that can be rebuilt now. Sets the condition `Scheduled` if there is no disk for it.
+fn can_rebuild(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
+    if !rebuilds_offline(pass, config) {
+        return false;
+    }
+    // The record of a detached volume names unavailable replicas too. They count until the replenishment interval is over.
+    let counts = |replica: &&Replica| match pass.is_readable(replica) {
+        true => !evict::is_leaving(pass.observed, replica),
+        false => replenish::awaited_until(pass, config, replica).is_some(),
+    };
+    let places: Vec<Place> = pass.in_sync(config).filter(counts).map(Place::of).collect();
+    let mut outside = pass.replicas.values().filter(|replica| !config.is_in_sync(&replica.name_any()));
+    let can_join = outside.any(|replica| replenish::may_join(pass, config, replica));
+    let awaited = replenish::awaited(pass, config).map(|(_, due)| due);
+    pass.actions.extend(awaited.map(Action::RequeueAt));
+    if places.len() >= pass.old.spec.number_of_replicas as usize {
+        pass.scheduled(Ok(()));
+        return false;
+    }
+    can_join || (awaited.is_none() && replenish::find_place(pass, config, places).is_some())
+}
+
+/// Chooses the node of the engine: one whose data plane supports snapshots, preferably with a replica that stays.
+fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
+    let rank = |(name, node): &(&str, &Node)| {
+        let manager = pass.observed.instance_managers.get(name).and_then(|manager| manager.status.as_ref());
+        let is_upstream_spdk = manager.is_some_and(|status| status.data_plane.starts_with("SPDK"));
+        let local = pass.in_sync(config).find(|replica| replica.spec.node_id == *name);
+        let is_leaving = local.is_some_and(|replica| evict::is_leaving(pass.observed, replica));
+        (is_upstream_spdk, node.is_cordoned(), local.is_none(), is_leaving, local.map(ResourceExt::name_any))
+    };
+    let able = pass.observed.nodes.entries().filter(|(name, _)| can_serve(pass, name));
+    able.min_by_key(rank).map(|(name, _)| name.to_owned())
+}
+
+/// Whether the node's manager is alive and its agent responds.
+fn can_serve(pass: &Pass<'_>, name: &str) -> bool {
+    let status = pass.observed.nodes.get(name).and_then(|node| node.status.as_ref());
+    pass.is_node_up(name) && status.is_some_and(|status| condition::is_true(&status.conditions, node::CONDITION_READY))
+}

@@ -1,0 +1,196 @@
+//! A run on one volume, carried out by the volume's owner.
+
+use addax_api::recurring_job::{JobPhase, JobRun, LABEL_TAKEN_BY, RecurringJob, Task};
+use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED, REASON_NO_SPACE};
+use addax_api::volume::VolumeState;
+use addax_api::{LABEL_VOLUME, NAMESPACE, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, condition, name};
+use jiff::Timestamp;
+
+use crate::model::action::{Action, Object, Severity};
+use crate::model::hash::suffix;
+use crate::model::observed::Tabled;
+use crate::model::patch;
+use crate::recurring::{RUN_SECONDS, begins_until, is_open, may_begin, retention, run_of};
+use crate::volume::Pass;
+
+/// Of how many jobs a volume keeps account.
+const JOBS_MAX: usize = 64;
+/// How many snapshots are deleted at once.
+const DELETED_AT_ONCE: usize = 16;
+
+/// One step of every recurring job on the volume.
+pub(crate) fn step(pass: &mut Pass<'_>) {
+    if pass.old.is_deleting() {
+        return;
+    }
+    let jobs = &pass.observed.recurring_jobs;
+    if pass.old.status.as_ref().is_some_and(|status| !status.recurring_jobs.is_empty()) {
+        pass.status().recurring_jobs.retain(|name, _| jobs.get(name).is_some());
+    }
+    for job in jobs.iter() {
+        let name = job.name_any();
+        let mut run = match run_of(job, pass.old) {
+            Some(run) if run.phase == JobPhase::Running => run.clone(),
+            before if is_open(job, pass.old) => match begin(pass, job, before) {
+                Some(run) => run,
+                None => continue,
+            },
+            _ => continue,
+        };
+        if run.phase == JobPhase::Running {
+            go_on(pass, job, &mut run);
+        }
+        let runs = &mut pass.status().recurring_jobs;
+        if runs.contains_key(&name) || runs.len() < JOBS_MAX {
+            runs.insert(name, run);
+        }
+    }
+}
+
+/// Takes the job's latest run up if it may begin now.
+fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Option<JobRun> {
+    let until = begins_until(job)?;
+    let number = job.status.as_ref().map_or(0, |status| status.run);
+    let mut run = JobRun {
+        job: job.uid().unwrap_or_default(),
+        run: number,
+        phase: JobPhase::Running,
+        since: Some(Time(pass.now)),
+        ..JobRun::default()
+    };
+    if pass.now > until {
+        // One that never had a part in the job may not have been meant then.
+        before?;
+        let message = format!("it could not begin within {} s", job.spec.starting_deadline_seconds);
+        end(pass, job, &mut run, JobPhase::Failed, message);
+        return Some(run);
+    }
+    if !may_begin(pass.observed, job, pass.name, pass.now) {
+        pass.actions.push(Action::RequeueAt(patch::after(until, 1)));
+        return None;
+    }
+    if job.spec.task == Task::FilesystemTrim {
+        pass.new.spec.trim = format!("job-{}", suffix(&[&run.job, &number.to_string()], name::REPLICA_SUFFIX_LEN));
+    }
+    if job.spec.task == Task::Snapshot {
+        if pass.old.status.as_ref().is_some_and(|status| status.is_served_by_raid1()) {
+            let message = "upstream SPDK serves the volume as best effort, and cannot take snapshots of it".to_owned();
+            end(pass, job, &mut run, JobPhase::Failed, message);
+            return Some(run);
+        }
+        if let Some(why) = nothing_to_take(pass, job) {
+            // The job's retention still applies.
+            run.message = why;
+            return Some(run);
+        }
+        let unique = [run.job.as_str(), &pass.old.uid().unwrap_or_default(), &number.to_string()].map(str::to_owned);
+        let unique: Vec<&str> = unique.iter().map(String::as_str).collect();
+        run.snapshot = format!("{}-s-{}", pass.name, suffix(&unique, name::REPLICA_SUFFIX_LEN));
+    }
+    Some(run)
+}
+
+/// Why the job needs no new snapshot: one of its own holds exactly the volume's current data. Snapshots of others do not count,
+/// because they are not subject to the job's retention.
+fn nothing_to_take(pass: &Pass<'_>, job: &RecurringJob) -> Option<String> {
+    if pass.state() == VolumeState::Creating {
+        return Some("the volume is still being created".to_owned());
+    }
+    let config = pass.config()?;
+    let idle_after = pass.new.status.as_ref().filter(|status| status.reverting().is_none())?.idle_after_epoch?;
+    let is_current = |status: &SnapshotStatus| {
+        status.ready && status.epoch > idle_after && status.head == config.snapshots.head && status.size == config.size
+    };
+    let name = job.name_any();
+    let mut own = pass.observed.snapshots.of_volume(pass.name).filter(|one| retention::taken_by(one) == Some(&name));
+    let current = own.find(|one| !one.is_deleting() && one.status.as_ref().is_some_and(is_current))?;
+    Some(format!("the volume is unchanged since snapshot {}", current.name_any()))
+}
+
+/// Does what is left of a run that is under way.
+fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
+    let until = patch::after(run.since.as_ref().map_or(pass.now, |since| since.0), RUN_SECONDS);
+    if job.spec.task == Task::FilesystemTrim {
+        return follow_trim(pass, job, run, until);
+    }
+    let observed = pass.observed;
+    let wish = observed.snapshots.get(&run.snapshot).filter(|_| !run.snapshot.is_empty());
+    let taken = wish.is_some_and(|wish| wish.status.as_ref().is_some_and(SnapshotStatus::is_taken));
+    let mut room_for = 0;
+    if !run.snapshot.is_empty() && !taken {
+        let why = wish.and_then(|wish| condition::get(&wish.status.as_ref()?.conditions, CONDITION_READY));
+        if pass.now >= until {
+            let Some(wish) = wish.filter(|wish| !wish.is_deleting()) else {
+                let message = std::mem::take(&mut run.message);
+                let message = if message.is_empty() { too_late("") } else { message };
+                return end(pass, job, run, JobPhase::Failed, message);
+            };
+            // The run is not over before the wish is gone: nobody else would take it back.
+            run.message = too_late(why.map_or("", |ready| ready.message.as_str()));
+            return pass.actions.push(Action::Delete { object: wish.reference() });
+        }
+        if wish.is_some_and(Tabled::is_deleting) {
+            return end(pass, job, run, JobPhase::Failed, "its snapshot was deleted before it was taken".to_owned());
+        }
+        pass.actions.push(Action::RequeueAt(until));
+        if wish.is_none() {
+            pass.actions.push(Action::Create(Box::new(Object::Snapshot(wanted(pass, job, run)))));
+        }
+        if why.is_none_or(|ready| ![REASON_LIMIT_REACHED, REASON_NO_SPACE].contains(&ready.reason.as_str())) {
+            return;
+        }
+        // The volume may have no more: the oldest goes first, unless it is the last one.
+        room_for = 1;
+    }
+    let doomed = retention::doomed(observed, pass.name, job, &run.snapshot, room_for, pass.now);
+    if !doomed.is_empty() {
+        let delete = |snapshot: &&Snapshot| Action::Delete { object: snapshot.reference() };
+        pass.actions.extend(doomed.iter().take(DELETED_AT_ONCE).map(delete));
+    } else if run.snapshot.is_empty() && !run.message.is_empty() {
+        let message = std::mem::take(&mut run.message);
+        end(pass, job, run, JobPhase::Skipped, message);
+    } else if taken || run.snapshot.is_empty() {
+        end(pass, job, run, JobPhase::Done, String::new());
+    }
+}
+
+/// Waits for the answer to the volume's latest trim: the run's own, or one that has taken its place.
+fn follow_trim(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun, until: Timestamp) {
+    let (phase, message) = match pass.status().trim.clone().filter(|done| done.id == pass.new.spec.trim) {
+        None if pass.now < until => return pass.actions.push(Action::RequeueAt(until)),
+        None => (JobPhase::Failed, format!("the trim has not ended within {RUN_SECONDS} s")),
+        Some(done) if !done.error.is_empty() => (JobPhase::Failed, done.error),
+        Some(done) if !done.skipped.is_empty() => (JobPhase::Skipped, done.skipped),
+        Some(_) => (JobPhase::Done, String::new()),
+    };
+    end(pass, job, run, phase, message);
+}
+
+fn too_late(why: &str) -> String {
+    let why = if why.is_empty() { String::new() } else { format!(": {why}") };
+    format!("no snapshot could be taken within {RUN_SECONDS} s{why}")
+}
+
+/// The snapshot that a run takes.
+fn wanted(pass: &Pass<'_>, job: &RecurringJob, run: &JobRun) -> Snapshot {
+    let due = job.status.as_ref().and_then(|status| status.run_at.as_ref()).map_or(Timestamp::UNIX_EPOCH, |at| at.0);
+    let description = format!("recurring job {}, run {} of {due:.0}", job.name_any(), run.run);
+    let mut snapshot = Snapshot::new(
+        &run.snapshot,
+        SnapshotSpec { volume: pass.name.to_owned(), description, ..SnapshotSpec::default() },
+    );
+    let labels = [(LABEL_VOLUME, pass.name.to_owned()), (LABEL_TAKEN_BY, job.name_any())];
+    snapshot.metadata.namespace = Some(NAMESPACE.to_owned());
+    snapshot.metadata.labels = Some(labels.map(|(label, value)| (label.to_owned(), value)).into());
+    snapshot
+}
+
+fn end(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun, phase: JobPhase, message: String) {
+    if phase == JobPhase::Failed {
+        let message = format!("run {} of recurring job {}: {message}", run.run, job.name_any());
+        pass.actions.push(patch::event(pass.old, Severity::Warning, "RecurringJobFailed", message));
+    }
+    run.phase = phase;
+    run.since = Some(Time(pass.now));
+    run.message = message;
+}

@@ -1,0 +1,385 @@
+//! Restores the requested number of replicas of a volume whose engine is running, and removes surplus replicas.
+//!
+//! *Rules.* A failed replica that runs again is reused first, because most of its data is valid; a new replica is created only if
+//! none has returned within the replenishment interval. All missing replicas are rebuilt together, so that one read feeds them,
+//! but each node receives a limited number of rebuilds. A replica that has to leave its disk (see [`evict`]) counts as missing. A
+//! complete volume may have one more replica on its way to a better place (see [`balance`]).
+//!
+//! *Invariants.*
+//! - A replica that was once in sync is removed only if the requested number of healthy in-sync replicas remain, and if it does not
+//!   hold the last copy of a snapshot (rule 26). Of surplus replicas, unhealthy ones are removed first.
+//! - A replica that ran out of space keeps its data, and is rebuilt in place only when its disk has enough free space (rule 27).
+//! - Quarantined replicas (`status.discarded`) are not used, awaited or removed.
+//!
+//! *When things fail.* A failed rebuild is retried a few times with a growing backoff; then the replica is replaced. A new replica
+//! whose rebuild ran out of space is deleted immediately. See [`rebuild_failures`] for when its disk is used again.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use addax_api::placement::DataLocality;
+use addax_api::volume::{CONDITION_REDUNDANT, VolumeConfig};
+use addax_api::{DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaAddress, ReplicaSpec, ResourceExt, name};
+use jiff::Timestamp;
+
+use super::{Pass, address_of, serving};
+use super::{balance, rebuild_failures};
+use crate::health::Cause;
+use crate::injected::Bug;
+use crate::model::action::{Action, CallTarget, Object};
+use crate::model::observed::Tabled;
+use crate::model::predicates::state_of;
+use crate::model::{hash, patch};
+use crate::scheduler::{Flaws, Place, Request, Scheduler};
+use crate::source::Begin;
+use crate::volume::evict::{self, is_evicting};
+use crate::{loss, rebuilds, source};
+
+/// How often a rebuild of one replica may fail before another replica is made.
+pub(crate) const RETRIES_MAX: u32 = 5;
+/// The wait after the first failed rebuild, in seconds; it doubles with each.
+const BACKOFF_FIRST_SECONDS: i64 = 10;
+/// The longest wait after a failed rebuild, in seconds.
+const BACKOFF_MAX_SECONDS: i64 = 180;
+/// How often a replica that waits for its turn on its node looks by itself, in seconds.
+const TURN_SECONDS: i64 = 5;
+
+/// Creates missing replicas and removes surplus ones.
+pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    if !serving(pass) {
+        return;
+    }
+    let wanted = pass.new.spec.number_of_replicas as usize;
+    let doomed: Vec<String> = removable(pass, config).into_iter().map(ResourceExt::name_any).collect();
+    doomed.iter().for_each(|name| pass.delete_replica(name));
+    if evict::staying(pass, config).len() >= wanted {
+        pass.scheduled(Ok(()));
+        return balance::step(pass, config);
+    }
+    let in_use: Vec<&Replica> = pass.replicas.values().filter(|replica| is_in_use(pass, config, replica)).collect();
+    if in_use.len() >= wanted {
+        return pass.scheduled(Ok(()));
+    }
+    let used = in_use.into_iter().map(Place::of).collect();
+    if let Some((_, due)) = awaited(pass, config) {
+        pass.actions.push(Action::RequeueAt(due));
+    } else if let Some(place) = find_place(pass, config, used) {
+        make(pass, vec![Begin::empty(place)]);
+    }
+}
+
+/// Whether the replica is in sync and stays, or is on its way to be.
+pub(crate) fn is_in_use(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    let name = replica.name_any();
+    // A new replica that fails to start counts until `members` abandons it.
+    let can_join = pass.fault(replica).is_none_or(|fault| match fault.cause {
+        Cause::NodeDown => is_new(replica) && pass.is_node_up(&replica.spec.node_id),
+        Cause::Failed => is_new(replica),
+        Cause::Starting | Cause::RolledBack => true,
+        Cause::NodeRemoved | Cause::Disk(_) => false,
+    });
+    let stays = !evict::is_leaving(pass.observed, replica) && !pass.is_discarded(&name);
+    stays && replica.spec.failed_at.is_none() && (config.names(&name) || can_join)
+}
+
+/// Whether the replica has never been in sync.
+pub(crate) fn is_new(replica: &Replica) -> bool {
+    replica.spec.last_healthy_at.is_none()
+}
+
+fn is_out_of_space(replica: &Replica) -> bool {
+    replica.spec.failed_at.is_some() && replica.spec.last_failure.as_ref().is_some_and(|cause| cause.out_of_space)
+}
+
+/// Bytes that must become free on the disk of a replica that ran out of space before it is rebuilt in place; 0 for any other.
+pub(crate) fn missing_space(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> i64 {
+    let Some(disk) = pass.observed.disk_of(replica).filter(|_| is_out_of_space(replica)) else { return 0 };
+    let own = replica.status.clone().unwrap_or_default();
+    let peers = pass.in_sync(config).filter_map(|peer| peer.status.as_ref()).map(|peer| peer.used_bytes()).max();
+    let behind = (peers.unwrap_or(0) - own.used_bytes()).min(config.size - own.allocated_bytes).max(0);
+    // Without a margin the next write would remove the replica again.
+    (behind + disk.storage_maximum / 100 - disk.storage_available).max(0)
+}
+
+/// Until when the volume waits for a failed or unavailable replica instead of replacing it; `None` if it does not.
+pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<Timestamp> {
+    let (name, fault) = (replica.name_any(), pass.fault(replica));
+    let is_missing = match config.is_in_sync(&name) {
+        true => !pass.is_readable(replica),
+        false => replica.spec.failed_at.is_some() || (fault.is_some() && !is_new(replica)),
+    };
+    let is_hopeless = replica.is_deleting()
+        || pass.is_discarded(&name)
+        || is_evicting(pass.observed, replica)
+        || is_exhausted(replica)
+        || is_useless(pass, config, replica)
+        || missing_space(pass, config, replica) > 0
+        || fault.is_some_and(|fault| fault.is_readable() || fault.cause == Cause::NodeRemoved);
+    let since = fault.and_then(|fault| fault.since(pass.observed)).unwrap_or(pass.now);
+    let due =
+        patch::after(since.min(pass.since(CONDITION_REDUNDANT)), pass.settings.replica_replenishment_wait_seconds);
+    (is_missing && !is_hopeless && due > pass.now).then_some(due)
+}
+
+/// The replica for which the creation of a new one is delayed longest, and until when. Nothing is delayed while an in-sync replica
+/// is on a disk whose data may vanish, or while the volume only has to move a replica.
+pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(&'p Replica, Timestamp)> {
+    let readable = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).count();
+    if readable >= pass.new.spec.number_of_replicas as usize
+        || pass.in_sync(config).any(|replica| pass.is_at_risk(replica))
+    {
+        return None;
+    }
+    let all = pass.replicas.values().filter_map(|replica| Some((replica, awaited_until(pass, config, replica)?)));
+    all.max_by_key(|(_, due)| *due)
+}
+
+/// Finds a disk for one more replica, and sets the condition `Scheduled`. The disk must have space for the volume's snapshots too,
+/// unless there is no such disk and the volume lacks a healthy replica.
+pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec<Place>) -> Option<Place> {
+    let request = request(pass, beside);
+    let place = |request: &Request<'_>| Scheduler::new(pass.observed, &pass.settings, pass.now).place(request);
+    let is_degraded = pass.healthy(config) < pass.new.spec.number_of_replicas as usize;
+    let found = match place(&request) {
+        Err(_) if is_degraded && request.snapshot_bytes > 0 => place(&Request { snapshot_bytes: 0, ..request.clone() }),
+        found => found,
+    };
+    pass.actions.extend(request.backoffs.iter().map(|(_, until)| *until).min().map(Action::RequeueAt));
+    pass.scheduled(found.as_ref().map(drop).map_err(ToString::to_string));
+    found.ok()
+}
+
+/// What one more copy needs, beside those in these places.
+pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
+    let spec = &pass.old.spec;
+    // As large as the others, or as the volume is: what more is wanted all copies get together.
+    let others = pass.replicas.values().filter(|copy| !copy.is_deleting()).map(|copy| copy.spec.size).min();
+    let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
+    let (local, only_local) = (balance::local_node(pass), spec.data_locality == DataLocality::StrictLocal);
+    let snapshots = pass.observed.snapshots.of_volume(pass.name).filter_map(|snapshot| snapshot.status.as_ref());
+    let snapshot_bytes = snapshots.map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
+    let backoffs = rebuild_failures::backoffs(pass);
+    Request {
+        size,
+        snapshot_bytes,
+        beside,
+        local,
+        only_local,
+        backoffs,
+        ..Request::new(pass.name, spec, &pass.settings)
+    }
+}
+
+/// Makes so many replicas, all or none.
+///
+/// # Errors
+/// Why there is no place, in one sentence.
+pub(crate) fn create(pass: &mut Pass<'_>, count: usize, beside: Vec<Place>) -> Result<(), String> {
+    let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
+    let places = scheduler.place_all(request(pass, beside), count).map_err(|no_place| no_place.to_string())?;
+    make(pass, places.into_iter().map(Begin::empty).collect());
+    Ok(())
+}
+
+/// Makes replicas in these places.
+pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<Begin>) {
+    let size = pass.config().map_or(pass.new.spec.size, |config| config.size);
+    let object = pass.old.reference();
+    let mut index = 0u32;
+    for Begin { place, sources, copy_of } in places {
+        // The same snapshot gives the same names, so a pass that is made twice makes nothing twice; another version of
+        // the volume gives others, so a name is never used again. A pass that ended half way through has made some of
+        // them: those are there already, and the rest take the names behind them.
+        let replica_name = loop {
+            let parts = [object.uid.as_str(), object.resource_version.as_str(), &index.to_string()];
+            index += 1;
+            let name = name::replica_name(pass.name, &hash::suffix(&parts, name::REPLICA_SUFFIX_LEN));
+            if pass.observed.replicas.get(&name).is_none() {
+                break name;
+            }
+        };
+        let spec = ReplicaSpec {
+            volume_name: pass.name.to_owned(),
+            node_id: place.node.clone(),
+            disk_id: place.disk,
+            size,
+            sources,
+            copy_of,
+            desire_state: DesiredState::Running,
+            ..ReplicaSpec::default()
+        };
+        let mut replica = Replica::new(&replica_name, spec);
+        replica.metadata = pass.meta(&replica_name, true);
+        replica.labels_mut().insert(LABEL_NODE.to_owned(), place.node);
+        pass.actions.push(Action::Create(Box::new(Object::Replica(replica))));
+    }
+}
+
+/// Gives the engine as many replicas to rebuild as the volume lacks.
+pub(crate) fn choose_rebuild(
+    pass: &mut Pass<'_>,
+    config: &VolumeConfig,
+    addresses: &mut BTreeMap<String, ReplicaAddress>,
+) {
+    let joining: BTreeSet<&String> =
+        addresses.keys().chain(&config.rebuilding).filter(|name| !config.is_in_sync(name)).collect();
+    let has = evict::staying(pass, config).len() + joining.len();
+    let incoming = balance::incoming(pass, config);
+    let wanted = pass.new.spec.number_of_replicas as usize + usize::from(incoming.is_some());
+    let mut lacking = wanted.saturating_sub(has);
+    if lacking == 0 {
+        return;
+    }
+    let mut candidates: Vec<(u32, bool, String)> = Vec::new();
+    let mut due: Vec<Timestamp> = Vec::new();
+    for (name, replica) in pass.replicas.iter().filter(|(name, _)| incoming.as_ref().is_none_or(|only| only == *name)) {
+        match readiness(pass, config, addresses, name, replica) {
+            Readiness::Ready => {
+                let fresh = replica.spec.failed_at.is_none();
+                candidates.push((replica.spec.rebuild_retry_count, fresh, name.clone()));
+            }
+            Readiness::At(time) => due.push(time),
+            Readiness::No => {}
+        }
+    }
+    candidates.sort();
+    let limit = pass.settings.concurrent_replica_rebuild_per_node_limit as usize;
+    let mut receiving: BTreeMap<String, usize> = BTreeMap::new();
+    for (_, _, name) in candidates {
+        let (Some(address), Some(replica)) = (address_of(pass, &name), pass.replicas.get_mut(&name)) else { continue };
+        let node = &replica.spec.node_id;
+        let count = receiving.entry(node.clone()).or_insert_with(|| rebuilds::received_by(pass.observed, node));
+        if *count >= limit {
+            due.extend((limit > 0).then(|| patch::after(pass.now, TURN_SECONDS)));
+            continue;
+        }
+        *count += 1;
+        replica.spec.failed_at = None;
+        addresses.insert(name, address);
+        lacking -= 1;
+        if lacking == 0 {
+            return;
+        }
+    }
+    pass.actions.extend(due.into_iter().min().map(Action::RequeueAt));
+}
+
+/// Whether a replica that is not in sync is worth a rebuild, now or after a backoff.
+pub(crate) fn may_join(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    let is_starting = is_new(replica) && replica.spec.failed_at.is_none();
+    is_at_hand(pass, replica)
+        && !is_exhausted(replica)
+        && !is_useless(pass, config, replica)
+        && missing_space(pass, config, replica) == 0
+        && (is_starting || state_of(replica) != InstanceState::Error)
+}
+
+/// Whether a replica is to stay, on a node that lives.
+pub(crate) fn is_at_hand(pass: &Pass<'_>, replica: &Replica) -> bool {
+    !evict::is_leaving(pass.observed, replica)
+        && !pass.is_discarded(&replica.name_any())
+        && pass.is_node_up(&replica.spec.node_id)
+}
+
+/// Whether its rebuild has failed as often as it may. A lack of space does not count, because space can be freed.
+pub(crate) fn is_exhausted(replica: &Replica) -> bool {
+    replica.spec.rebuild_retry_count >= RETRIES_MAX && !is_out_of_space(replica)
+}
+
+/// Whether the replica was never in sync and will not be: it only occupies space.
+fn is_useless(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
+    let is_stuck = is_out_of_space(replica) || is_exhausted(replica) || !is_at_hand(pass, replica);
+    let is_partial = is_new(replica) || (Bug::DeleteFullReplica.is_enabled() && is_out_of_space(replica));
+    is_partial && is_stuck && !config.names(&replica.name_any())
+}
+
+enum Readiness {
+    Ready,
+    At(Timestamp),
+    No,
+}
+
+/// Whether the replica can be rebuilt now.
+fn readiness(
+    pass: &Pass<'_>,
+    config: &VolumeConfig,
+    addresses: &BTreeMap<String, ReplicaAddress>,
+    name: &str,
+    replica: &Replica,
+) -> Readiness {
+    let held = pass.engine.and_then(|engine| {
+        let listed = engine.spec.replica_addresses.contains_key(name);
+        let known = engine.status.as_ref().is_some_and(|status| status.replica_modes.contains_key(name));
+        (listed || known).then_some(())
+    });
+    let usable = may_join(pass, config, replica)
+        && !config.names(name)
+        && !addresses.contains_key(name)
+        && held.is_none()
+        && state_of(replica) == InstanceState::Running
+        // A copy that is smaller than the record joins nothing: it is made larger first (rule 10).
+        && replica.status.as_ref().is_some_and(|status| status.size >= config.size)
+        && address_of(pass, name).is_some();
+    if !usable {
+        return Readiness::No;
+    }
+    match not_before(pass, name, replica) {
+        Some(time) if time > pass.now => Readiness::At(time),
+        _ => Readiness::Ready,
+    }
+}
+
+/// The time before which a replica that failed is not tried again.
+pub(crate) fn not_before(pass: &Pass<'_>, name: &str, replica: &Replica) -> Option<Timestamp> {
+    let engine_node = pass.engine.map(|engine| engine.spec.node_id.as_str())?;
+    let target = CallTarget::Member(pass.name.to_owned(), name.to_owned());
+    let refused = pass.observed.agent(engine_node).and_then(|agent| agent.failures.get(&target));
+    let backoff = replica.spec.failed_at.as_ref().map(|failed_at| {
+        let seconds = match replica.spec.rebuild_retry_count {
+            0 => 0,
+            retries => (BACKOFF_FIRST_SECONDS << (retries - 1).min(8)).min(BACKOFF_MAX_SECONDS),
+        };
+        patch::after(failed_at.0, seconds)
+    });
+    let mut disks = rebuild_failures::backoffs(pass).into_iter();
+    let disk = disks.find(|(place, _)| is_out_of_space(replica) && *place == Place::of(replica));
+    [refused.map(|failure| failure.retry_at), backoff, disk.map(|(_, until)| until)].into_iter().flatten().max()
+}
+
+/// The replicas that the volume does not need and that can be deleted now.
+pub(crate) fn removable<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p Replica> {
+    let mut found = unneeded(pass, config);
+    found.retain(|replica| loss::of_replica(pass.observed, replica, pass.now).last.is_empty());
+    found
+}
+
+/// The replicas that the volume does not need, snapshots aside: useless ones, and, if the volume is complete, those outside the
+/// record and one surplus in-sync replica.
+pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p Replica> {
+    let wanted = pass.new.spec.number_of_replicas as usize;
+    let is_sound = |replica: &Replica| !evict::is_leaving(pass.observed, replica) && pass.fault(replica).is_none();
+    let is_complete = pass.in_sync(config).filter(|replica| is_sound(replica)).count() >= wanted;
+    let incoming = balance::incoming(pass, config);
+    let is_unneeded = |(name, replica): &(&String, &Replica)| {
+        let is_needless = match incoming.as_ref() == Some(*name) {
+            true => is_new(replica) && is_out_of_space(replica),
+            false => is_complete || is_useless(pass, config, replica),
+        };
+        is_needless && !config.names(name) && !replica.is_deleting() && !pass.is_discarded(name)
+    };
+    let mut found: Vec<&Replica> = pass.replicas.iter().filter(is_unneeded).map(|(_, replica)| replica).collect();
+    let members: Vec<&Replica> = pass.in_sync(config).collect();
+    let is_changing = members.iter().any(|replica| replica.is_deleting()) || !config.rebuilding.is_empty();
+    if is_complete && !is_changing && members.len() > wanted {
+        // Unhealthy replicas first, then evicted ones, then the one without which the others are placed best. The replica on the
+        // engine's node stays longest.
+        let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
+        found.extend(members.iter().copied().min_by_key(|replica| {
+            let rest = Flaws::of(pass.observed, &balance::without(pass, &members, replica));
+            let (is_linked, is_local) =
+                (source::is_linked(pass.observed, replica), replica.spec.node_id == engine_node);
+            (pass.fault(replica).is_none(), is_sound(replica), rest, is_linked, is_local, Reverse(replica.name_any()))
+        }));
+    }
+    found
+}

@@ -1,0 +1,309 @@
+//! Reverts of the volume to a snapshot: requests in `spec.revert`, what becomes of them in `status.revert` (rule 19, ADR 17).
+//!
+//! *States.*
+//! ```text
+//!             nothing speaks against it                   the record names the head, and the volume is open so
+//! request ─┬─▶ reverting: attempt, pause, attempt … ─┬──▶ reverted ◀─┐ the record says so after all
+//!          └─▶ refused                               └──▶ failed ────┘ no success within [`WITHIN_SECONDS`]
+//! ```
+//!
+//! *Flow.* [`answer`] refuses or begins a request when it is first seen. While a revert is under way no host is allowed, and a
+//! ticket of this module's own holds the volume attached; [`go_on`] has the agent of the engine's node do it and looks at the
+//! record, which alone says what has come of it.
+//!
+//! *Invariants.*
+//! - None begins while hosts are allowed, or a ticket with hosts is there: they would go on with what they remember.
+//! - An attempt is written down before the agent is asked, and its name is never used for another one.
+//! - The snapshot is not deleted while a revert to it is under way ([`crate::model::predicates::is_reverting_to`]).
+//!
+//! *When things fail.* An attempt that the agent calls over is followed by another one until the time is up. After that hosts are
+//! allowed again, whatever became of the last attempt: an agent reverts nothing while hosts are allowed, and an engine that may have
+//! asked for the swap answers no command before that is settled.
+
+use addax_api::access::Frontend;
+use addax_api::nqn::LOCAL_HOST;
+use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
+use addax_api::snapshot::SnapshotStatus;
+use addax_api::volume::{VolumeConfig, VolumeState, VolumeStatus};
+use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
+use addax_api::{InstanceState, ResourceExt, Snapshot, Time, Volume};
+
+use super::Pass;
+use crate::model::action::{Action, AgentCall, CallTarget, Revert, Severity};
+use crate::model::hash::uuid;
+use crate::model::observed::{AgentView, Tabled};
+use crate::model::patch;
+use crate::model::predicates::held;
+
+/// The name of this module's ticket.
+pub const TICKET: &str = "snapshot-revert";
+/// After this long a revert that has not succeeded is given up, in seconds.
+const WITHIN_SECONDS: i64 = 180;
+/// The pause between two attempts, in seconds.
+const PAUSE_SECONDS: i64 = 2;
+/// Length of `status.earlierReverts`.
+const EARLIER_REVERTS_MAX: usize = 100;
+
+/// Whether a revert is under way by the draft.
+pub(super) fn is_under_way(pass: &Pass<'_>) -> bool {
+    pass.new.status.as_ref().is_some_and(|status| status.reverting().is_some())
+}
+
+/// Refuses or begins a request that has no answer yet.
+pub(super) fn answer(pass: &mut Pass<'_>) {
+    let latest = pass.new.status.as_ref().and_then(|status| status.revert.as_ref());
+    let Some(request) = pass.old.spec.revert.clone() else { return };
+    if latest.is_some_and(|latest| latest.id == request.id || latest.is_under_way()) {
+        return;
+    }
+    let mut revert = RevertStatus {
+        id: request.id.clone(),
+        snapshot: request.snapshot.clone(),
+        began_at: Some(Time(pass.now)),
+        ..RevertStatus::default()
+    };
+    let replaced = latest.map(|latest| latest.id.clone());
+    match check(pass, &request) {
+        Ok(uuid) => revert.snapshot_uuid = uuid,
+        Err(why) => {
+            revert.phase = RevertPhase::Refused;
+            revert.ended_at = Some(Time(pass.now));
+            revert.message = why;
+        }
+    }
+    let status = pass.status();
+    status.revert = Some(revert);
+    status.earlier_reverts.retain(|id| Some(id) != replaced.as_ref());
+    status.earlier_reverts.extend(replaced);
+    status.earlier_reverts.drain(..status.earlier_reverts.len().saturating_sub(EARLIER_REVERTS_MAX));
+}
+
+/// The UUID of the snapshot, or why there is no revert to it.
+fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
+    if let Some(until) = request.not_after.as_ref().filter(|until| until.0 < pass.now) {
+        return Err(format!("notAfter is {}: the request was meant until then, ask again", until.0));
+    }
+    if pass.old.status.as_ref().is_some_and(|status| status.earlier_reverts.contains(&request.id)) {
+        return Err(format!("id {:?} was used by an earlier request; choose a new id to revert again", request.id));
+    }
+    if pass.old.is_deleting() {
+        return Err("the volume is being removed".to_owned());
+    }
+    let Some(config) = pass.config() else {
+        return Err("the volume is still being created".to_owned());
+    };
+    if let Some(why) = held(pass.old) {
+        return Err(format!("the volume is held: {why}"));
+    }
+    let (name, volume) = (&request.snapshot, pass.name);
+    let Some(snapshot) = pass.observed.snapshots.get(name).filter(|found| found.spec.volume == volume) else {
+        return Err(format!("snapshot is {name:?}: a snapshot of volume {volume} is required"));
+    };
+    let status = usable(snapshot)?;
+    if status.size > config.size {
+        let (has, size) = (status.size, config.size);
+        return Err(format!("snapshot {name} has {has} bytes; at most the volume's {size} are allowed"));
+    }
+    let holders = config.in_sync.iter().filter(|replica| status.replicas.contains_key(*replica)).count();
+    let least = config.min_in_sync.max(1) as usize;
+    if holders < least {
+        let has: Vec<&str> = status.replicas.keys().map(String::as_str).collect();
+        let (has, in_sync) = (has.join(", "), config.in_sync.join(", "));
+        return Err(format!(
+            "snapshot {name} is on the copies {has}, of which {holders} are in sync (in sync are {in_sync}); \
+             at least {least} are required (spec.minInSync)"
+        ));
+    }
+    if pass.old.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
+        return Err("a stock data plane serves the volume as best effort: there are no snapshots of it".to_owned());
+    }
+    no_host(pass)?;
+    Ok(status.uuid.clone())
+}
+
+fn usable(snapshot: &Snapshot) -> Result<&SnapshotStatus, String> {
+    let name = snapshot.name_any();
+    if snapshot.is_deleting() {
+        return Err(format!("snapshot {name} is being deleted"));
+    }
+    let status = snapshot.status.as_ref().filter(|status| status.is_taken() && status.ready);
+    status.ok_or_else(|| {
+        format!("snapshot {name} is not ready: only one that was taken, and that a copy has, is allowed")
+    })
+}
+
+/// Whether no host is allowed, now or as soon as the volume is attached as its tickets ask.
+fn no_host(pass: &Pass<'_>) -> Result<(), String> {
+    let attachment = pass.observed.attachments.get(pass.name);
+    let tickets = attachment.map(|attachment| attachment.spec.tickets.clone()).unwrap_or_default();
+    let mut hosts: Vec<&str> = Vec::new();
+    let mut names: Vec<&str> = Vec::new();
+    for (name, ticket) in tickets.iter().filter(|(_, ticket)| ticket.type_.is_for_hosts()) {
+        names.push(name);
+        hosts.extend(pass.old.spec.frontend.is_local().then_some(LOCAL_HOST));
+        hosts.extend(ticket.parameters.allowed_hosts.iter().map(String::as_str));
+        hosts.extend(pass.old.spec.allowed_hosts.iter().map(String::as_str));
+    }
+    if pass.old.spec.frontend != Frontend::None && !hosts.is_empty() {
+        hosts.sort_unstable();
+        hosts.dedup();
+        let (names, hosts) = (names.join(", "), hosts.join(", "));
+        return Err(format!(
+            "ticket {names} allows the hosts {hosts}; none is allowed while a volume is reverted: detach it first"
+        ));
+    }
+    let told = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.allowed_hosts.join(", "));
+    match told.filter(|hosts| !hosts.is_empty()) {
+        Some(hosts) => Err(format!("the volume is still being detached from the hosts {hosts}: ask again when it is")),
+        None => Ok(()),
+    }
+}
+
+/// One step of the revert under way, and the ticket that it needs.
+pub(super) fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig) {
+    let revert = pass.new.status.as_ref().and_then(|status| status.revert.clone());
+    if let Some(old) = revert {
+        let mut revert = old.clone();
+        let ask = match revert.phase {
+            RevertPhase::Reverting => advance(pass, config, &mut revert),
+            RevertPhase::Failed if names(config, &revert) => {
+                end(pass, &mut revert, RevertPhase::Reverted, "the record says so after all");
+                None
+            }
+            _ => None,
+        };
+        pass.status().revert = Some(revert);
+        pass.actions.extend(ask);
+    }
+    ticket(pass);
+}
+
+/// Whether the record says that it was done.
+fn names(config: &VolumeConfig, revert: &RevertStatus) -> bool {
+    !revert.head.is_empty() && config.snapshots.head == revert.head
+}
+
+fn end(pass: &Pass<'_>, revert: &mut RevertStatus, phase: RevertPhase, message: &str) {
+    revert.phase = phase;
+    message.clone_into(&mut revert.message);
+    revert.retry_at = None;
+    revert.ended_at = Some(Time(pass.now));
+}
+
+fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus) -> Option<Action> {
+    let status = pass.engine.and_then(|engine| engine.status.as_ref());
+    let open =
+        status.is_some_and(|status| status.current_state == InstanceState::Running && status.epoch == config.epoch);
+    if names(config, revert) {
+        match open && config.epoch > revert.epoch {
+            true => end(pass, revert, RevertPhase::Reverted, ""),
+            false => "it is recorded; the volume is being opened".clone_into(&mut revert.message),
+        }
+        return None;
+    }
+    let began = revert.began_at.clone().map_or(pass.now, |time| time.0);
+    let due = patch::after(began, WITHIN_SECONDS);
+    if due <= pass.now {
+        let why = format!("not done within {WITHIN_SECONDS} s; {}", revert.message);
+        end(pass, revert, RevertPhase::Failed, &why);
+        return None;
+    }
+    pass.actions.push(Action::RequeueAt(due));
+    let hosts = status.map(|status| status.allowed_hosts.join(", ")).unwrap_or_default();
+    if !open || !hosts.is_empty() {
+        revert.message = match hosts.as_str() {
+            "" => crate::model::predicates::attachment_obstacle(&pass.new)
+                .unwrap_or("the volume is being opened for it")
+                .to_owned(),
+            hosts => format!("the hosts {hosts} are being detached"),
+        };
+        return None;
+    }
+    let agent = engine_agent(pass)?;
+    if !revert.head.is_empty() {
+        let target = CallTarget::Revert(pass.name.to_owned(), revert.head.clone());
+        match agent.1.failures.get(&target) {
+            Some(failure) if failure.over => {
+                revert.message.clone_from(&failure.message);
+                revert.head = String::new();
+                revert.retry_at = Some(Time(patch::after(pass.now, PAUSE_SECONDS)));
+            }
+            Some(failure) if pass.now < failure.retry_at => {
+                revert.message.clone_from(&failure.message);
+                pass.actions.push(Action::RequeueAt(failure.retry_at));
+                return None;
+            }
+            _ => {}
+        }
+    }
+    if let Some(retry_at) = revert.retry_at.clone().filter(|time| time.0 > pass.now) {
+        pass.actions.push(Action::RequeueAt(retry_at.0));
+        return None;
+    }
+    revert.retry_at = None;
+    if revert.head.is_empty() {
+        revert.attempts += 1;
+        let number = revert.attempts.to_string();
+        revert.head = uuid(&["revert", &pass.old.uid().unwrap_or_default(), &revert.id, &number]);
+    }
+    revert.epoch = config.epoch;
+    let snapshot = pass.observed.snapshots.get(&revert.snapshot).and_then(|found| found.status.as_ref());
+    let holders = snapshot.map(|status| status.replicas.keys().cloned().collect()).unwrap_or_default();
+    let (volume, snapshot, head) = (pass.name.to_owned(), revert.snapshot_uuid.clone(), revert.head.clone());
+    let call = AgentCall::RevertVolume(Revert { volume, snapshot, head, holders });
+    Some(Action::Agent { node: agent.0, call })
+}
+
+/// The agent of the node where the engine is.
+pub(super) fn engine_agent<'a>(pass: &Pass<'a>) -> Option<(String, &'a AgentView)> {
+    let node = pass.engine?.spec.node_id.clone();
+    let agent = pass.observed.agent(&node).filter(|_| pass.observed.is_alive(&node, pass.now))?;
+    Some((node, agent))
+}
+
+/// Puts this module's ticket in or takes it away.
+fn ticket(pass: &mut Pass<'_>) {
+    let Some(old) = pass.observed.attachments.get(pass.name).filter(|attachment| !attachment.is_deleting()) else {
+        return;
+    };
+    let present = old.spec.tickets.get(TICKET);
+    let wanted = is_under_way(pass) && !pass.old.is_deleting() && pass.state() != VolumeState::Deleting;
+    let ticket = wanted.then(|| {
+        let own = &pass.observed.this_node.name;
+        let places = [present.map(|ticket| &ticket.node_id), Some(&pass.old.spec.node_id), Some(own)];
+        let node = places.into_iter().flatten().find(|node| pass.is_node_up(node)).unwrap_or(own);
+        let parameters = TicketParameters::default();
+        Ticket { type_: TicketType::SnapshotRevert, node_id: node.clone(), parameters }
+    });
+    if ticket.as_ref() == present {
+        return;
+    }
+    let mut new = old.clone();
+    new.spec.tickets.remove(TICKET);
+    new.spec.tickets.extend(ticket.map(|ticket| (TICKET.to_owned(), ticket)));
+    pass.actions.extend(patch::patches(old, &new));
+}
+
+/// What people want to hear of: how reverts end.
+pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
+    let phase = |volume: &Volume| {
+        let revert = volume.status.as_ref()?.revert.clone()?;
+        Some((revert.id.clone(), revert.phase, revert))
+    };
+    let (before, (id, now, revert)) = (phase(old), phase(new)?);
+    if before.is_some_and(|(old_id, then, _)| old_id == id && then == now) {
+        return None;
+    }
+    let (severity, reason) = match now {
+        RevertPhase::Reverting => (Severity::Normal, "Reverting"),
+        RevertPhase::Reverted => (Severity::Normal, "Reverted"),
+        RevertPhase::Refused => (Severity::Warning, "RevertRefused"),
+        RevertPhase::Failed => (Severity::Warning, "RevertFailed"),
+    };
+    let why = if revert.message.is_empty() { String::new() } else { format!(": {}", revert.message) };
+    let message = format!("to snapshot {}{why}", revert.snapshot);
+    Some(patch::event(old, severity, reason, message))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,169 @@
+//! Sizes, and whether there is room for them. The scheduler itself answers, so driver and managers never disagree about the rules.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use addax_api::volume::MAX_SIZE_BYTES;
+use addax_api::{MIB, VolumeSpec};
+use addax_plan::model::observed::Observed;
+use addax_plan::scheduler::{Place, Request, Scheduler};
+use addax_plan::source;
+use jiff::Timestamp;
+use tonic::Status;
+
+use super::Controller;
+use crate::capability::Use;
+use crate::objects::Objects;
+use crate::parameters::Class;
+use crate::{Map, Result, pb};
+
+/// What a volume has when nothing is asked for.
+const DEFAULT_SIZE: i64 = 1024 * MIB;
+/// For how long one look answers questions for capacity: they come for each node and class.
+const FRESH: Duration = Duration::from_secs(5);
+
+/// The size for a range: whole MiB, and at least `least`, which is such. The volume has `overhead` bytes more.
+pub fn size(range: Option<pb::CapacityRange>, least: i64, overhead: i64) -> Result<i64> {
+    let pb::CapacityRange { required_bytes: required, limit_bytes: limit } = range.unwrap_or_default();
+    if required < 0 || limit < 0 || (limit > 0 && limit < required) {
+        return Err(Status::invalid_argument(format!("capacity_range: from {required} to {limit} is no range")));
+    }
+    let largest = MAX_SIZE_BYTES - overhead;
+    let most = if limit == 0 { largest } else { limit.min(largest) / MIB * MIB };
+    let wanted = if required == 0 { DEFAULT_SIZE.min(most) } else { required.saturating_add(MIB - 1) / MIB * MIB };
+    Some(wanted.max(least)).filter(|size| *size <= most).ok_or_else(|| {
+        let allowed = format!("multiples of {MIB} from {least} to {largest} are allowed");
+        Status::out_of_range(format!("capacity_range: {required} bytes are required, at most {limit}; {allowed}"))
+    })
+}
+
+/// The objects that decide about room, at one moment.
+pub struct Room {
+    observed: Observed,
+    now: Timestamp,
+}
+
+/// The last look.
+#[derive(Clone, Default)]
+pub struct Recent(Arc<Mutex<Option<(Instant, Arc<Room>)>>>);
+
+impl Room {
+    pub async fn look(objects: &Objects) -> Result<Self> {
+        let (nodes, replicas, snapshots, settings) =
+            tokio::try_join!(objects.list(""), objects.list(""), objects.list(""), objects.list(""))?;
+        let now = Timestamp::now();
+        Ok(Self { observed: Observed::in_advance(nodes, replicas, snapshots, settings, now), now })
+    }
+
+    /// The spec of a new volume.
+    pub fn spec(&self, class: &Class, size: i64) -> Result<VolumeSpec> {
+        let mut fields = class.spec.clone();
+        fields.insert("size".to_owned(), size.into());
+        let copies = self.observed.settings_in_force().default_replica_count;
+        fields.entry(crate::parameters::REPLICAS).or_insert(copies.into());
+        serde_json::from_value(fields.into()).map_err(|error| Status::invalid_argument(format!("parameters: {error}")))
+    }
+
+    /// Refuses a volume whose copies would find no place.
+    pub fn require(&self, volume: &str, spec: &VolumeSpec) -> Result<()> {
+        let settings = self.observed.settings_in_force();
+        let is_linked = |source: &&addax_api::volume::VolumeSource| {
+            !source.full && self.observed.snapshots.get(&source.snapshot).is_some()
+        };
+        let why = match spec.source.as_ref().filter(is_linked) {
+            Some(_) => {
+                source::places(&self.observed, &settings, volume, spec, &[], self.now).err().map(|why| why.message)
+            }
+            None => Scheduler::new(&self.observed, &settings, self.now)
+                .place_all(Request::new(volume, spec, &settings), spec.number_of_replicas as usize)
+                .err()
+                .map(|why| why.to_string()),
+        };
+        let copies = spec.number_of_replicas;
+        why.map_or(Ok(()), |why| Err(Status::resource_exhausted(format!("no room for {copies} copies: {why}"))))
+    }
+
+    /// Refuses a size for which a copy has no room where it is.
+    pub fn require_growth(&self, volume: &str, size: i64) -> Result<()> {
+        let settings = self.observed.settings_in_force();
+        let grown = Scheduler::new(&self.observed, &settings, self.now).grow_volume(volume, size);
+        grown.map_err(|why| Status::resource_exhausted(why.to_string()))
+    }
+
+    /// The largest size at which so many copies find places.
+    fn largest(&self, spec: &VolumeSpec, copies: u32, only: Option<&[Place]>) -> i64 {
+        let settings = self.observed.settings_in_force();
+        let (mut fits, mut too_large) = (0, MAX_SIZE_BYTES / MIB + 1);
+        while too_large - fits > 1 {
+            let middle = i64::midpoint(fits, too_large);
+            let request = Request { size: middle * MIB, only, ..Request::new("", spec, &settings) };
+            match Scheduler::new(&self.observed, &settings, self.now).place_all(request, copies as usize) {
+                Ok(_) => fits = middle,
+                Err(_) => too_large = middle,
+            }
+        }
+        fits * MIB
+    }
+
+    /// What all new volumes of a kind can have together, and what one can.
+    fn capacity(&self, spec: &VolumeSpec) -> (i64, i64) {
+        let disks = self.observed.nodes.entries().flat_map(|(node, object)| {
+            object.spec.disks.keys().map(move |disk| Place { node: node.to_owned(), disk: disk.clone() })
+        });
+        let all = disks.map(|disk| self.largest(spec, 1, Some(&[disk]))).fold(0, i64::saturating_add);
+        match self.largest(spec, spec.number_of_replicas, None) {
+            0 => (0, 0),
+            one => (all / i64::from(spec.number_of_replicas), one),
+        }
+    }
+}
+
+impl Controller {
+    /// The same for every node, since each reaches all volumes.
+    pub(super) async fn capacity(&self, request: pb::GetCapacityRequest) -> Result<pb::GetCapacityResponse> {
+        let class = Class::parse(&request.parameters, &Map::new())?;
+        // The provisioner asks with a capability that has no mode.
+        let with_mode =
+            request.volume_capabilities.iter().filter(|one| one.access_mode.is_some_and(|mode| mode.mode != 0));
+        if with_mode.into_iter().any(|one| Use::of(Some(one)).is_err()) {
+            return Ok(pb::GetCapacityResponse::default());
+        }
+        let recent = || self.room.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = recent().clone().filter(|(at, _)| at.elapsed() < FRESH);
+        let room = match known {
+            Some((_, room)) => room,
+            None => {
+                let room = Arc::new(Room::look(&self.objects).await?);
+                recent().insert((Instant::now(), room)).1.clone()
+            }
+        };
+        let (all, one) = room.capacity(&room.spec(&class, MIB)?);
+        Ok(pb::GetCapacityResponse {
+            available_capacity: all,
+            maximum_volume_size: Some((one - super::volumes::overhead(&request.parameters)).max(0)),
+            minimum_volume_size: Some(MIB),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn sizes_are_whole_mib_within_the_range() {
+        let of = |required_bytes, limit_bytes, least| {
+            size(Some(pb::CapacityRange { required_bytes, limit_bytes }), least, 0).map_err(|status| status.code())
+        };
+        assert_eq!(of(0, 0, MIB), Ok(DEFAULT_SIZE));
+        assert_eq!(of(0, 5 * MIB + 1, MIB), Ok(5 * MIB));
+        assert_eq!(of(MIB + 1, 0, MIB), Ok(2 * MIB));
+        assert_eq!(of(1, 0, 300 * MIB), Ok(300 * MIB));
+        assert_eq!(of(MIB + 1, MIB + 2, MIB), Err(Code::OutOfRange));
+        assert_eq!(of(MIB, MIB, 2 * MIB), Err(Code::OutOfRange));
+        assert_eq!(of(i64::MAX, 0, MIB), Err(Code::OutOfRange));
+        assert_eq!(of(2, 1, MIB), Err(Code::InvalidArgument));
+    }
+}

@@ -1,0 +1,328 @@
+//! A machine for tests: devices, encryption and mounts are entries of tables; files and folders are real.
+//!
+//! It panics at what would do harm on a real one: a second mount at a path, the formatting of what was handed out, the mount of
+//! what is half made, the end of a device under a mount. It can let its plugin die after any change, and inside a formatting.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use crate::node::content::{Format, KNOWN};
+use crate::node::host::{Change, Connection, Device, Host, Key, Mounted};
+use crate::parameters::LUKS_HEADER;
+use crate::pb::VolumeUsage;
+use crate::pb::volume_usage::Unit;
+
+/// What a volume holds, or the mapping of an encrypted one.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) enum Layer {
+    #[default]
+    Zeroes,
+    Noise,
+    /// A format with its UUID, and whether it was finished.
+    Made(Format, String, bool),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Disk {
+    pub outer: Layer,
+    pub inner: Layer,
+    pub passphrases: Vec<Key>,
+    /// Whether it may hold somebody's data.
+    pub used: bool,
+    pub read_only: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Node {
+    nqn: String,
+    size: u64,
+    /// Of a mapping: its name, and the number of the device under it.
+    mapping: Option<(String, u64)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    /// By NQN.
+    pub disks: BTreeMap<String, Disk>,
+    pub connections: Vec<Connection>,
+    pub mounts: BTreeMap<PathBuf, Mounted>,
+    pub frozen: Vec<PathBuf>,
+    /// The fault points that were passed.
+    pub points: Vec<String>,
+    /// The number of the one at which the plugin dies.
+    pub fatal: Option<usize>,
+    devices: BTreeMap<u64, Node>,
+    last: u64,
+}
+
+/// See the module.
+pub struct Machine {
+    /// The UUID and the size of the volume behind an NQN.
+    volumes: Box<dyn Fn(&str) -> (String, u64) + Send + Sync>,
+    state: Mutex<State>,
+}
+
+impl State {
+    pub(crate) fn point(&mut self, what: &str) -> io::Result<()> {
+        self.points.push(what.to_owned());
+        if self.fatal == Some(self.points.len()) { Err(io::Error::other("killed")) } else { Ok(()) }
+    }
+
+    fn add(&mut self, node: Node) {
+        self.last += 1;
+        self.devices.insert(self.last, node);
+    }
+
+    fn find(&self, is_it: impl Fn(&Node) -> bool) -> Option<u64> {
+        self.devices.iter().find(|(_, node)| is_it(node)).map(|(number, _)| *number)
+    }
+
+    fn raw(&self, nqn: &str) -> Option<u64> {
+        self.find(|node| node.nqn == nqn && node.mapping.is_none())
+    }
+
+    fn mapped(&self, name: &str) -> Option<u64> {
+        self.find(|node| node.mapping.as_ref().is_some_and(|mapping| mapping.0 == name))
+    }
+
+    fn device(&self, number: u64) -> Option<Device> {
+        Some(Device { path: format!("/dev/{number}").into(), number, size: self.devices.get(&number)?.size })
+    }
+
+    fn number(&self, path: &Path) -> io::Result<u64> {
+        let named = || path.strip_prefix("/dev").ok()?.to_str()?.parse().ok();
+        let number = self.mounts.get(path).and_then(|found| found.device).or_else(named);
+        Ok(number.filter(|number| self.devices.contains_key(number)).ok_or(io::ErrorKind::NotFound)?)
+    }
+
+    fn disk(&mut self, path: &Path) -> io::Result<&mut Disk> {
+        let nqn = self.devices[&self.number(path)?].nqn.clone();
+        Ok(self.disks.entry(nqn).or_default())
+    }
+
+    fn layer(&mut self, path: &Path) -> io::Result<&mut Layer> {
+        let is_mapping = self.devices[&self.number(path)?].mapping.is_some();
+        self.disk(path).map(|disk| if is_mapping { &mut disk.inner } else { &mut disk.outer })
+    }
+
+    fn is_held(&self, number: u64) -> bool {
+        self.mounts.values().any(|found| found.device == Some(number))
+            || self.find(|node| node.mapping.as_ref().is_some_and(|mapping| mapping.1 == number)).is_some()
+    }
+
+    fn make(&mut self, device: &Path, format: Format, uuid: &str) -> io::Result<()> {
+        assert!(!self.disk(device)?.used, "data is formatted");
+        for (layer, point) in [(Layer::Noise, "Begun"), (Layer::Made(format, uuid.to_owned(), false), "HalfMade")] {
+            *self.layer(device)? = layer;
+            self.point(point)?;
+        }
+        *self.layer(device)? = Layer::Made(format, uuid.to_owned(), true);
+        Ok(())
+    }
+
+    fn mount(&mut self, device: &Path, path: &Path, mounted: Mounted) -> io::Result<()> {
+        path.metadata()?;
+        self.disk(device)?.used = true;
+        assert!(self.mounts.insert(path.to_owned(), mounted).is_none(), "a second mount at {}", path.display());
+        Ok(())
+    }
+
+    fn opens(&mut self, device: &Path, key: &Key) -> io::Result<bool> {
+        assert!(matches!(self.layer(device)?, Layer::Made(Format::Luks, _, true)), "no whole LUKS");
+        Ok(self.disk(device)?.passphrases.contains(key))
+    }
+
+    fn disconnect(&mut self, name: &str) {
+        let Some(gone) = self.connections.extract_if(.., |one| one.name == name).next() else { return };
+        if let Some(number) =
+            self.raw(&gone.to.nqn).filter(|_| !self.connections.iter().any(|one| one.to.nqn == gone.to.nqn))
+        {
+            assert!(!gone.serves || !self.is_held(number), "a device ends under its user");
+            self.devices.remove(&number);
+        }
+    }
+
+    /// All that is the kernel's is lost.
+    #[cfg(test)]
+    pub(crate) fn reboot(&mut self) {
+        *self = Self { disks: std::mem::take(&mut self.disks), last: self.last, ..Self::default() };
+    }
+
+    /// Whether the kernel has nothing of any volume.
+    #[cfg(test)]
+    pub(crate) fn is_clean(&self) -> bool {
+        self.connections.is_empty() && self.mounts.is_empty() && self.devices.is_empty()
+    }
+}
+
+impl Machine {
+    /// `volumes` gives the UUID and the size of the volume behind an NQN.
+    pub fn new(volumes: impl Fn(&str) -> (String, u64) + Send + Sync + 'static) -> Self {
+        Self { volumes: Box::new(volumes), state: Mutex::default() }
+    }
+
+    /// The changes that were made so far, by their names.
+    pub fn changes(&self) -> Vec<String> {
+        self.state().points.clone()
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Host for Machine {
+    fn apply(&self, change: Change<'_>) -> io::Result<()> {
+        let (state, missing) = (&mut *self.state(), || io::Error::from(io::ErrorKind::NotFound));
+        match change {
+            Change::File(change) => change.apply()?,
+            Change::Connect { to, keys } => {
+                let name = format!("nvme{}-{}", state.last, state.points.len());
+                state.connections.push(Connection { name, to: to.clone(), serves: true, keys: keys.clone() });
+                if state.raw(&to.nqn).is_none() {
+                    state.add(Node { nqn: to.nqn.clone(), size: (self.volumes)(&to.nqn).1, mapping: None });
+                }
+            }
+            Change::Rekey { connection, keys } => {
+                state.connections.iter_mut().find(|one| one.name == connection).ok_or_else(missing)?.keys =
+                    keys.clone();
+            }
+            Change::Rescan { .. } => {
+                let raw = state.devices.values_mut().filter(|node| node.mapping.is_none());
+                raw.for_each(|node| node.size = (self.volumes)(&node.nqn).1);
+            }
+            Change::Disconnect { connection } => state.disconnect(connection),
+            Change::AttachNbd { .. } | Change::DetachNbd { .. } => return Err(io::ErrorKind::Unsupported.into()),
+            Change::Protect { device, read_only } => state.disk(device)?.read_only = read_only,
+            Change::Encrypt { device, uuid, key } => {
+                state.disk(device)?.passphrases = vec![key.clone()];
+                state.make(device, Format::Luks, uuid)?;
+            }
+            Change::AddKey { device, key, .. }
+            | Change::RemoveKey { device, key }
+            | Change::Open { device, key, .. }
+                if !state.opens(device, key)? =>
+            {
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
+            Change::AddKey { device, new, .. } => state.disk(device)?.passphrases.push(new.clone()),
+            Change::RemoveKey { device, key } => {
+                let passphrases = &mut state.disk(device)?.passphrases;
+                passphrases.retain(|other| other != key);
+                assert!(!passphrases.is_empty(), "the last passphrase is removed");
+            }
+            Change::Open { device, name, .. } => {
+                assert!(state.mapped(name).is_none(), "a second mapping");
+                let number = state.number(device)?;
+                let Node { nqn, size, .. } = state.devices[&number].clone();
+                state.add(Node {
+                    nqn,
+                    size: size - LUKS_HEADER.unsigned_abs(),
+                    mapping: Some((name.to_owned(), number)),
+                });
+            }
+            Change::Resize { name } => {
+                let node = state.mapped(name).and_then(|number| state.devices.get_mut(&number)).ok_or_else(missing)?;
+                node.size = (self.volumes)(&node.nqn).1 - LUKS_HEADER.unsigned_abs();
+            }
+            Change::Close { name } => {
+                let number = state.mapped(name).filter(|number| !state.is_held(*number));
+                state.devices.remove(&number.ok_or(io::ErrorKind::ResourceBusy)?);
+            }
+            Change::Format { device, file_system, uuid, .. } => {
+                state.make(device, Format::FileSystem(file_system), uuid)?
+            }
+            Change::Check { device } => assert!(!state.is_held(state.number(device)?), "what is mounted is checked"),
+            Change::Mount { device, path, file_system, options } => {
+                let holds = state.layer(device)?.clone();
+                assert!(
+                    matches!(holds, Layer::Made(Format::FileSystem(has), _, true) if has == file_system),
+                    "{holds:?}"
+                );
+                let (number, read_only) = (state.number(device)?, options.iter().any(|option| option == "ro"));
+                assert!(!state.is_held(number), "a file system is mounted twice");
+                state.mount(
+                    device,
+                    path,
+                    Mounted { device: Some(number), file_system: Some(file_system), read_only },
+                )?;
+            }
+            Change::Grow { path, .. } | Change::GiveToGroup { path, .. } => {
+                state.mounts.get(path).filter(|found| !found.read_only).ok_or(io::ErrorKind::ReadOnlyFilesystem)?;
+            }
+            Change::Bind { from, to } => {
+                let file = Mounted { device: Some(state.number(from)?), file_system: None, read_only: false };
+                state.mount(from, to, state.mounts.get(from).cloned().unwrap_or(file))?;
+            }
+            Change::Restrict { path } => state.mounts.get_mut(path).ok_or_else(missing)?.read_only = true,
+            Change::Unmount { path } => state.mounts.remove(path).map(|_| ()).ok_or_else(missing)?,
+            Change::Freeze { path } => state.frozen.push(path.to_owned()),
+            Change::Thaw { path } => state.frozen.retain(|other| other != path),
+        }
+        state.point(format!("{change:?}").split([' ', '(']).next().unwrap_or_default())
+    }
+
+    fn connections(&self) -> io::Result<Vec<Connection>> {
+        Ok(self.state().connections.clone())
+    }
+
+    fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>> {
+        let state = self.state();
+        Ok(state.raw(nqn).and_then(|number| state.device(number)).map(|device| (device, (self.volumes)(nqn).0)))
+    }
+
+    fn nbd(&self, _: &str) -> io::Result<Option<Device>> {
+        Ok(None)
+    }
+
+    fn device(&self, path: &Path) -> io::Result<Option<Device>> {
+        let state = self.state();
+        Ok(state.number(path).ok().and_then(|number| state.device(number)))
+    }
+
+    fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>> {
+        let state = self.state();
+        let both = |number| Some((state.device(number)?, state.device(state.devices[&number].mapping.as_ref()?.1)));
+        Ok(state.mapped(name).and_then(both))
+    }
+
+    fn mounted(&self, path: &Path) -> io::Result<Option<Mounted>> {
+        let state = self.state();
+        Ok(state.mounts.get(path).map(|found| Mounted { device: state.number(path).ok(), ..found.clone() }))
+    }
+
+    fn is_held(&self, device: &Path) -> io::Result<bool> {
+        let state = self.state();
+        Ok(state.is_held(state.number(device)?))
+    }
+
+    fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let (mut state, mut bytes) = (self.state(), vec![0; length]);
+        let is_mapping = state.devices[&state.number(device)?].mapping.is_some();
+        let is_behind_header = offset == LUKS_HEADER.unsigned_abs() && state.disk(device)?.inner != Layer::Zeroes;
+        match state.layer(device)?.clone() {
+            Layer::Made(format, uuid, _) if offset == 0 => {
+                let (_, at, magic, uuid_at) =
+                    KNOWN.into_iter().find(|known| known.0 == format).ok_or(io::ErrorKind::NotFound)?;
+                let binary = uuid::Uuid::parse_str(&uuid).map_err(io::Error::other)?;
+                let uuid = if format == Format::Luks { uuid.as_bytes() } else { binary.as_bytes() };
+                bytes[at..at + magic.len()].copy_from_slice(magic);
+                bytes[uuid_at..uuid_at + uuid.len()].copy_from_slice(uuid);
+            }
+            layer if is_mapping || is_behind_header || layer == Layer::Noise => bytes[length - 1] = 1,
+            _ => {}
+        }
+        Ok(bytes)
+    }
+
+    fn opens(&self, device: &Path, key: &Key) -> io::Result<bool> {
+        self.state().opens(device, key)
+    }
+
+    fn usage(&self, path: &Path) -> io::Result<Vec<VolumeUsage>> {
+        let total = self.device(path)?.ok_or(io::ErrorKind::NotFound)?.size.cast_signed();
+        Ok(vec![VolumeUsage { total, available: total, used: 0, unit: Unit::Bytes.into() }])
+    }
+}

@@ -1,0 +1,248 @@
+//! Checksums of what goes to the legs and comes back.
+//!
+//! *What it is.* The core keeps what blocks must hold (`mirror_core`'s `sums`); here they are computed: of a host's
+//! payload when it is sent, of what a leg has read before it counts, and of what a scrub asks for. What was found to be
+//! wrong is kept for status, the latest places only.
+//!
+//! *Invariants.* A host hears of a read only after its data was compared. Whole units of 4 KiB count; what a command
+//! covers of others is not compared.
+//!
+//! *When things fail.* A volume with larger blocks, or without meta areas, has no checksums.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use addax_hugepages::{Buf, BufSlice};
+use mirror_core::format::{SUM_UNIT, sum_blocks};
+use mirror_core::{HostId, Input, IoId, LegError, LegId, Payload, RotOutcome, SumOptions, checksum};
+use serde_json::{Value, json};
+use smallvec::SmallVec;
+
+use super::{Device, Part};
+use crate::bdev::IoOp;
+use crate::reactor::Core;
+
+const UNIT: usize = SUM_UNIT as usize;
+/// Regions whose checksums are in memory: 16 MiB of them for 16 GiB of a volume.
+const CACHED_REGIONS: u32 = 16 << 10;
+/// Places of damage that are remembered.
+const PLACES_MAX: usize = 32;
+
+/// Most I/O has no more.
+type Sums = SmallVec<[u32; 32]>;
+
+/// How a volume keeps checksums; `None` when its blocks are too large for it.
+pub(in crate::bdev::mirror) fn sum_options(block_size: u32, kept: bool) -> Option<SumOptions> {
+    let blocks = sum_blocks(block_size);
+    let zero = checksum(&[0; UNIT]);
+    (block_size <= SUM_UNIT).then_some(SumOptions { kept, blocks, zero, cached_regions: CACHED_REGIONS })
+}
+
+/// The status is told anew when a scrub has done another such part of the volume.
+const PROGRESS_STEPS: u64 = 50;
+
+/// What was found, and by which scrub.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// Name of the latest scrub, and whether it came to the end.
+    scrub: String,
+    is_over: bool,
+    told: u64,
+    /// Something could not be repaired.
+    damaged: bool,
+    /// Places where something was damaged, the latest last.
+    places: VecDeque<Value>,
+}
+
+impl Findings {
+    fn note(&mut self, place: Value, outcome: RotOutcome) {
+        self.damaged |= outcome != RotOutcome::Repaired;
+        if self.places.contains(&place) {
+            return;
+        }
+        if self.places.len() == PLACES_MAX {
+            self.places.pop_front();
+        }
+        self.places.push_back(place);
+    }
+}
+
+/// The word in RPC answers.
+pub(super) fn outcome_word(outcome: RotOutcome) -> &'static str {
+    match outcome {
+        RotOutcome::Repaired => "repaired",
+        RotOutcome::Lost => "lost",
+        RotOutcome::Undecided => "undecided",
+    }
+}
+
+/// Checksums of the units that lie wholly in a payload whose first byte is at `start` of the volume.
+fn sums_of(bufs: &[BufSlice], start: u64) -> Sums {
+    let mut sums = Sums::new();
+    let mut unit = [0; UNIT];
+    let mut filled = 0;
+    let mut skip = (start.next_multiple_of(UNIT as u64) - start) as usize;
+    for buf in bufs {
+        let mut at = skip.min(buf.len());
+        skip -= at;
+        while at < buf.len() {
+            let count = (UNIT - filled).min(buf.len() - at);
+            buf.copy_to(at, &mut unit[filled..filled + count]);
+            (filled, at) = (filled + count, at + count);
+            if filled == UNIT {
+                sums.push(checksum(&unit));
+                filled = 0;
+            }
+        }
+    }
+    sums
+}
+
+impl Device {
+    fn sums_at(&self, bufs: &[BufSlice], lba: u64) -> Sums {
+        sums_of(bufs, lba * u64::from(self.block_size))
+    }
+
+    /// A host's write is sent.
+    pub(super) fn note_write(&self, id: HostId, lba: u64, blocks: u32) {
+        let mut machine = self.machine.borrow_mut();
+        if machine.keeps_sums()
+            && let Some(host) = self.hosts.borrow().get(id.0 as usize)
+        {
+            machine.note_sums(lba, blocks, &self.sums_at(&host.bufs, lba));
+        }
+    }
+
+    /// Whether a leg's answer counts as it is: it is no read of a host, or what it brought is known to be right.
+    pub(super) fn counts_at_once(&self, leg: LegId, io: IoId) -> bool {
+        let machine = self.machine.borrow();
+        match machine.to_check(leg, io) {
+            None => true,
+            Some((lba, blocks, Payload::Host(id))) => {
+                let hosts = self.hosts.borrow();
+                let Some(host) = hosts.get(id.0 as usize) else { return true };
+                machine.is_right(lba, blocks, &self.sums_at(&host.bufs, lba))
+            }
+            Some(_) => false,
+        }
+    }
+
+    /// The success of a leg's I/O as the core is to hear of it.
+    pub(super) fn success(&self, leg: LegId, io: IoId) -> Input {
+        let checked = self.machine.borrow().to_check(leg, io);
+        let Some((lba, blocks, payload)) = checked else { return Input::LegDone { leg, io, result: Ok(()) } };
+        let bufs = match payload {
+            Payload::Host(id) => self.host_bufs(id),
+            Payload::Copy(slot) => self.copy_bufs(slot, blocks),
+            Payload::Probe | Payload::None => return Input::LegDone { leg, io, result: Ok(()) },
+        };
+        Input::ReadDone { leg, io, sums: self.sums_at(&bufs, lba).as_slice().into() }
+    }
+
+    /// Reads blocks of a leg for their checksums.
+    pub(super) fn sum_io(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
+        self.look_at_share(core);
+        self.tell_scrub(core, lba);
+        let Some(chan) = self.data_chan(leg) else { return self.refuse(core, (leg, io), LegError::Gone) };
+        let into = Buf::alloc_unpooled(blocks as usize * self.block_size as usize).into_slice();
+        let bufs = smallvec::smallvec![into.clone()];
+        self.send(core, &chan, (leg, io, Part::Sums(into, lba)), IoOp::Read, (lba, u64::from(blocks)), bufs);
+    }
+
+    pub(super) fn sums_read(&self, (leg, io): (LegId, IoId), into: BufSlice, lba: u64) -> Input {
+        Input::Sums { leg, io, sums: self.sums_at(&[into], lba).as_slice().into() }
+    }
+
+    /// Begins to compare all of the volume, from a byte on.
+    pub fn scrub_begin(self: &Rc<Self>, core: &Core, scrub: String, from_bytes: u64, bytes_per_s: u64) {
+        let mut findings = self.findings.borrow_mut();
+        (findings.scrub, findings.is_over, findings.told) = (scrub, false, 0);
+        drop(findings);
+        self.input(core, Input::ScrubBegin { from: from_bytes / u64::from(self.block_size), bytes_per_s });
+        self.count_rebuilds();
+    }
+
+    pub fn scrub_end(self: &Rc<Self>, core: &Core) {
+        self.input(core, Input::ScrubEnd);
+        self.count_rebuilds();
+    }
+
+    /// All of the volume was compared.
+    pub(super) fn scrubbed(&self, core: &Core) {
+        let found = self.machine.borrow().status().scrub.pass;
+        let mut findings = self.findings.borrow_mut();
+        findings.is_over = true;
+        findings.damaged = found.lost + found.undecided > 0;
+        drop(findings);
+        tracing::info!(mirror = self.name, ?found, "all of the volume was compared");
+        self.count_rebuilds();
+        self.event(core, "scrub", json!({ "state": "over" }));
+    }
+
+    /// Tells how far a scrub is, now and then.
+    fn tell_scrub(&self, core: &Core, lba: u64) {
+        let step = lba * PROGRESS_STEPS / self.machine.borrow().config().size_blocks.max(1);
+        let told = std::mem::replace(&mut self.findings.borrow_mut().told, step);
+        if step > told {
+            self.event(core, "scrub", json!({ "state": "running" }));
+        }
+    }
+
+    /// Blocks of a leg are not as they should be.
+    pub(super) fn tell_rot(&self, core: &Core, leg: LegId, (lba, blocks): (u64, u32), result: RotOutcome) {
+        let replica = self.legs.borrow().get(&leg).map(|l| l.replica.clone()).unwrap_or_default();
+        let (offset, length) = (lba * u64::from(self.block_size), u64::from(blocks) * u64::from(self.block_size));
+        let outcome = outcome_word(result);
+        tracing::error!(
+            mirror = self.name,
+            replica,
+            offset,
+            length,
+            outcome,
+            "a replica holds something else than was written"
+        );
+        let place = json!({ "replica": replica, "offset": offset, "length": length, "outcome": outcome });
+        self.findings.borrow_mut().note(place.clone(), result);
+        self.event(core, "rot", place);
+    }
+
+    /// What is known of the volume's integrity, for RPC answers.
+    pub(super) fn describe_integrity(&self, status: &mirror_core::Status) -> Value {
+        let block = u64::from(self.block_size);
+        let found = |found: mirror_core::Found| {
+            json!({ "checked_bytes": found.checked * block, "repaired_bytes": found.repaired * block,
+                "lost_bytes": found.lost * block, "undecided_bytes": found.undecided * block })
+        };
+        let legs = self.legs.borrow();
+        let without: Vec<&str> = status.without_sums.iter().filter_map(|l| legs.get(l)).map(|l| &*l.replica).collect();
+        let (scrub, findings) = (&status.scrub, self.findings.borrow());
+        json!({ "checksums": status.keeps_sums, "without_checksums": without, "scrubbing": scrub.running,
+            "position": scrub.next * block, "scrub": findings.scrub, "is_over": findings.is_over,
+            "pass": found(scrub.pass), "all": found(scrub.all),
+            "damaged": findings.damaged, "places": findings.places })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checksums_cover_whole_units_however_the_payload_is_cut() {
+        let bytes: Vec<u8> = (0..3 * UNIT).map(|i| (i * 7 + i / 256) as u8).collect();
+        let whole: Vec<u32> = bytes.chunks(UNIT).map(checksum).collect();
+        let cut = |at: &[usize]| -> Vec<BufSlice> {
+            let ends = at.iter().copied().chain([bytes.len()]);
+            let starts = std::iter::once(0).chain(at.iter().copied());
+            starts.zip(ends).map(|(from, to)| Buf::copy_of(&bytes[from..to]).into_slice()).collect()
+        };
+        for at in [vec![], vec![1], vec![4096, 8192], vec![5000, 5001, 12_000]] {
+            assert_eq!(sums_of(&cut(&at), 0).as_slice(), whole, "{at:?}");
+        }
+        // It begins 512 bytes before a unit's end: the first 512 bytes belong to one that is not whole.
+        let shifted = [Buf::copy_of(&[1; 512]).into_slice(), Buf::copy_of(&bytes[..UNIT + 100]).into_slice()];
+        assert_eq!(sums_of(&shifted, 3584).as_slice(), &whole[..1]);
+        assert!(sums_of(&cut(&[]), 100).len() == 2 && sums_of(&[], 0).is_empty());
+        assert!(sum_options(8192, true).is_none() && sum_options(512, true).is_some_and(|o| o.blocks == 8));
+    }
+}

@@ -1,0 +1,71 @@
+//! The table of attached controllers, and the words for how they are.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::Ctrl;
+use crate::bdev::nvme::options::Options;
+use crate::reactor::Core;
+
+/// All attached controllers, and the module's options.
+#[derive(Default)]
+pub struct Controllers {
+    /// The paths of each name, never none, oldest first.
+    pub by_name: RefCell<BTreeMap<String, Vec<Rc<Ctrl>>>>,
+    pub options: RefCell<Options>,
+    next_id: Cell<u64>,
+}
+
+impl Controllers {
+    /// The table of the control core.
+    pub fn of(core: &Core) -> Rc<Self> {
+        core.local(Self::default)
+    }
+
+    /// The controllers of that name.
+    #[must_use]
+    pub fn paths(&self, name: &str) -> Vec<Rc<Ctrl>> {
+        self.by_name.borrow().get(name).cloned().unwrap_or_default()
+    }
+
+    /// Those of all names.
+    #[must_use]
+    pub fn all(&self) -> Vec<Rc<Ctrl>> {
+        self.by_name.borrow().values().flatten().cloned().collect()
+    }
+
+    pub(super) fn by_id(core: &Core, id: u64) -> Option<Rc<Ctrl>> {
+        Self::of(core).by_name.borrow().values().flatten().find(|c| c.shared.id == id).cloned()
+    }
+
+    /// An identifier that was not used before.
+    pub fn fresh_id(&self) -> u64 {
+        self.next_id.set(self.next_id.get() + 1);
+        self.next_id.get()
+    }
+}
+
+/// How a controller is, in SPDK's words.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum State {
+    Enabled,
+    Resetting,
+    ReconnectDelayed,
+    Failed,
+    Deleting,
+}
+
+impl State {
+    /// The word in RPC answers.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Enabled => "enabled",
+            Self::Resetting => "resetting",
+            Self::ReconnectDelayed => "reconnect_is_delayed",
+            Self::Failed => "failed",
+            Self::Deleting => "deleting",
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The `nvme` block device: one namespace of an attached controller.
+//!
+//! *What it is.* [`NvmeBdev`] is the description; a channel is a [`Router`] over its paths or, for a caller that replays by
+//! itself, a user of the core's [`PathQueue`] to its only one.
+//!
+//! *Invariants.* A namespace keeps its device as long as it is the same medium (identifier and format); its size may
+//! change. Flush goes to the controller whenever there is a volatile write cache, whatever SPDK's `enable_flush` says:
+//! a flush that does nothing would be a lie to whoever asked for it. Raw NVMe commands are not passed through, and so
+//! not announced as SPDK does.
+
+use std::any::Any;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde_json::{Map, Value, json};
+use uuid::Uuid;
+
+use super::multipath::policy_in;
+use super::policy::Rank;
+use super::queue::PathQueue;
+use super::router::{Route, Router, Routes, SharedRoutes};
+use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes, PathWatcher};
+use crate::nvme::{NamespaceInfo, NsLimits};
+use crate::nvmf::ana::state_name;
+use crate::reactor::{Core, CoreId};
+
+/// A namespace as a block device.
+#[derive(Debug)]
+pub struct NvmeBdev {
+    routes: SharedRoutes,
+    info: BdevInfo,
+    home: Option<CoreId>,
+    num_blocks: AtomicU64,
+}
+
+impl NvmeBdev {
+    /// The device of a namespace, known here by `uuid`; with a `home`, only that core has a queue.
+    #[must_use]
+    pub fn new(routes: Routes, uuid: Uuid, write_cache: bool, home: Option<CoreId>) -> Self {
+        let Route { shared, namespace } = &routes.list[0];
+        let info = BdevInfo {
+            name: format!("{}n{}", shared.name, namespace.nsid),
+            product_name: "NVMe disk",
+            uuid,
+            block_size: namespace.limits.block_size,
+            num_blocks: namespace.blocks,
+            physical_block_size: namespace.physical_block_size,
+            optimal_io_boundary: namespace.optimal_io_boundary,
+            io_types: IoTypes {
+                write: !namespace.read_only,
+                unmap: namespace.unmap && !namespace.read_only,
+                write_zeroes: namespace.write_zeroes && !namespace.read_only,
+                flush: write_cache,
+                reset: true,
+                compare: namespace.compare,
+                // Told apart by what the namespace says at the time.
+                hash: true,
+                ..IoTypes::READ_WRITE
+            },
+            write_cache,
+        };
+        let num_blocks = AtomicU64::new(namespace.blocks);
+        Self { routes: SharedRoutes::new(routes), info, home, num_blocks }
+    }
+
+    /// The device's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.info.name
+    }
+
+    /// Its paths.
+    #[must_use]
+    pub fn routes(&self) -> &SharedRoutes {
+        &self.routes
+    }
+
+    /// The namespace as the controller `id` has told of it, if that is a path.
+    #[must_use]
+    pub fn namespace_at(&self, id: u64) -> Option<NamespaceInfo> {
+        self.routes.get().list.iter().find(|route| route.shared.id == id).map(|route| route.namespace.clone())
+    }
+
+    /// Takes another path; false when that leads elsewhere, or would need flushes that the device does not pass on.
+    pub fn join(&self, core: &Core, route: Route, write_cache: bool) -> bool {
+        let fits = self.routes.get().list[0].namespace.is_shared_with(&route.namespace);
+        let joins = fits && (self.info.write_cache || !write_cache);
+        if joins {
+            self.routes.change(core, |routes| routes.list.push(route));
+        }
+        joins
+    }
+
+    /// Gives up the path by the controller `id`; false when it is the last, with which the device itself has to go.
+    pub fn leave(&self, core: &Core, id: u64) -> bool {
+        let has_others = self.routes.get().list.iter().any(|route| route.shared.id != id);
+        if has_others {
+            self.routes.change(core, |routes| routes.list.retain(|route| route.shared.id != id));
+        }
+        has_others
+    }
+
+    /// Takes up what the controller `id` says now; true when the size has changed.
+    pub fn update(&self, core: &Core, id: u64, now: &NamespaceInfo) -> bool {
+        let mut counts = false;
+        self.routes.change(core, |routes| {
+            for route in routes.list.iter_mut().filter(|route| route.shared.id == id) {
+                route.namespace.ana_state = now.ana_state;
+                // A target that does not serve the namespace may not have heard that it has grown.
+                counts = !routes.is_multi || route.rank() != Rank::Unusable;
+            }
+        });
+        counts && self.num_blocks.swap(now.blocks, Ordering::Relaxed) != now.blocks
+    }
+}
+
+impl Bdev for NvmeBdev {
+    fn info(&self) -> BdevInfo {
+        BdevInfo { num_blocks: self.num_blocks(), ..self.info.clone() }
+    }
+
+    fn num_blocks(&self) -> u64 {
+        self.num_blocks.load(Ordering::Relaxed)
+    }
+
+    fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
+        let Route { shared, namespace } = self.routes.get().list[0].clone();
+        if !shared.no_replay {
+            return Ok(Router::open(core, &self.routes));
+        }
+        let (queue, user) = PathQueue::acquire(core, &shared);
+        Ok(Rc::new(NvmeChannel { queue, user, nsid: namespace.nsid, limits: namespace.limits, core: core.clone() }))
+    }
+
+    fn home(&self) -> Option<CoreId> {
+        self.home
+    }
+
+    /// A controller without replay is a member of a mirror: it holds what the mirror's guest wrote.
+    fn holds_guest_data(&self) -> bool {
+        self.routes.get().list[0].shared.no_replay
+    }
+
+    fn driver_specific(&self) -> Value {
+        let path = |Route { shared, namespace }: &Route| {
+            let mut path: Map<String, Value> = shared.facts();
+            let mut ns_data = json!({ "id": namespace.nsid });
+            if let Some(state) = namespace.ana_state {
+                ns_data["ana_state"] = json!(state_name(state));
+            }
+            ns_data["can_share"] = json!(namespace.shared);
+            path.insert("ns_data".into(), ns_data);
+            path
+        };
+        let routes = self.routes.get().clone();
+        let paths: Vec<_> = routes.list.iter().map(path).collect();
+        policy_in(json!({ "nvme": paths, "mp_policy": routes.policy.policy }), routes.policy)
+    }
+
+    /// None: the controller's entry makes it again.
+    fn config(&self) -> Option<(&'static str, Value)> {
+        None
+    }
+
+    fn as_any(&self) -> &dyn Any {
+        self
+    }
+}
+
+struct NvmeChannel {
+    queue: Rc<PathQueue>,
+    user: u64,
+    nsid: u32,
+    limits: NsLimits,
+    core: Core,
+}
+
+impl Channel for NvmeChannel {
+    fn submit(&self, core: &Core, io: Io) {
+        self.queue.submit(core, self.nsid, self.limits, io, None);
+    }
+
+    fn watch_path(&self, _core: &Core, watcher: PathWatcher) {
+        self.queue.watch(self.user, watcher);
+    }
+}
+
+impl Drop for NvmeChannel {
+    fn drop(&mut self) {
+        let (queue, user) = (Rc::clone(&self.queue), self.user);
+        self.core.defer(move |core| queue.release(core, user));
+    }
+}

@@ -1,0 +1,341 @@
+//! `bdev_nvme_*` methods and the saved configuration of the initiator.
+
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+
+use futures::future::join_all;
+use nvme_wire::Nqn;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::ctrl::{Controllers, Ctrl, Plan, State};
+use super::options::{Attach, Multipath, Options, TimeoutAction};
+use crate::app::App;
+use crate::nvme::{ControllerParams, HostError};
+use crate::rpc::params::{decode, decode_failed};
+use crate::rpc::{Methods, RpcError, RpcResult, When};
+
+/// Entries of an I/O queue, as SPDK's initiator asks for.
+const QUEUE_ENTRIES: u16 = 128;
+/// I/O queues that can be asked for.
+const IO_QUEUES_MAX: u32 = 65536;
+/// Longest subsystem or host name in bytes.
+const NQN_BYTES_MAX: usize = 223;
+
+/// Adds this module's methods.
+pub fn register(m: &mut Methods) {
+    m.add("bdev_nvme_set_options", When::Always, |app, p| async move { set_options(&app, p) });
+    m.add("bdev_nvme_set_hotplug", When::Runtime, |_, p| async move { set_hotplug(p) });
+    m.add("bdev_nvme_attach_controller", When::Runtime, |app, p| async move { attach(&app, p).await });
+    m.add("bdev_nvme_get_controllers", When::Runtime, |app, p| async move { get_controllers(&app, p) });
+    m.add("bdev_nvme_detach_controller", When::Runtime, |app, p| async move { detach(&app, p).await });
+    m.add("bdev_nvme_reset_controller", When::Runtime, |app, p| async move { reset(&app, p).await });
+    m.add_config("bdev", |app| {
+        let table = Controllers::of(app.core());
+        let options = serde_json::to_value(&*table.options.borrow()).unwrap_or_default();
+        let mut entries = vec![("bdev_nvme_set_options".to_owned(), options)];
+        for ctrl in table.all().iter().filter(|c| c.is_attached()) {
+            for address in ctrl.addresses() {
+                let (traddr, trsvcid) = (address.ip().to_string(), Some(address.port().to_string()));
+                let params = Attach { traddr, trsvcid, ..ctrl.attach.clone() }.to_config(ctrl.timeouts);
+                let params = ctrl.params.keys.saved_in(params);
+                entries.push(("bdev_nvme_attach_controller".to_owned(), params));
+            }
+        }
+        entries.extend(super::multipath::saved(&table));
+        entries
+    });
+}
+
+fn set_options(app: &App, params: Option<Value>) -> RpcResult {
+    let table = Controllers::of(app.core());
+    let change = params.unwrap_or_else(|| json!({}));
+    let options = table.options.borrow().changed(&change).ok_or_else(decode_failed)?;
+    if !options.is_valid() {
+        return Err(RpcError::errno(libc::EINVAL));
+    }
+    if !table.by_name.borrow().is_empty() {
+        return Err(RpcError::new(-1, "RPC not permitted with nvme controllers already attached"));
+    }
+    *table.options.borrow_mut() = options;
+    Ok(json!(true))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Hotplug {
+    #[serde(rename = "enable")]
+    _enable: bool,
+    #[serde(default, rename = "period_us")]
+    _period_us: u64,
+}
+
+/// Accepted for the sake of saved configurations: there is no local bus to look for drives on.
+fn set_hotplug(params: Option<Value>) -> RpcResult {
+    let _: Hotplug = decode(params, decode_failed)?;
+    Ok(json!(true))
+}
+
+fn invalid(message: String) -> RpcError {
+    RpcError::new(-i64::from(libc::EINVAL), message)
+}
+
+/// The transport of an attach: TCP is what there is.
+fn check_transport(trtype: &str) -> Result<(), RpcError> {
+    if trtype.eq_ignore_ascii_case("tcp") {
+        return Ok(());
+    }
+    if ["rdma", "fc", "pcie", "vfiouser"].iter().any(|known| trtype.eq_ignore_ascii_case(known)) {
+        return Err(RpcError::errno(libc::ENODEV));
+    }
+    Err(invalid(format!("Failed to parse trtype: {trtype}")))
+}
+
+fn parse_ip(field: &str, text: &str) -> Result<IpAddr, RpcError> {
+    text.parse().map_err(|_| invalid(format!("{field} {text}: an IP address is allowed")))
+}
+
+fn parse_port(field: &str, text: Option<&str>) -> Result<u16, RpcError> {
+    let text = text.unwrap_or_default();
+    let port = text.parse().ok().filter(|port| *port != 0);
+    port.ok_or_else(|| invalid(format!("{field} {text:?}: a port from 1 to 65535 is allowed")))
+}
+
+fn address(request: &Attach) -> Result<SocketAddr, RpcError> {
+    check_transport(&request.trtype)?;
+    let ip = parse_ip("traddr", &request.traddr)?;
+    if let Some(adrfam) = &request.adrfam {
+        let right = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
+        if !adrfam.eq_ignore_ascii_case(right) {
+            return Err(invalid(format!("Failed to parse adrfam: {adrfam}")));
+        }
+    }
+    Ok(SocketAddr::new(ip, parse_port("trsvcid", request.trsvcid.as_deref())?))
+}
+
+fn source(request: &Attach) -> Result<Option<SocketAddr>, RpcError> {
+    let Some(hostaddr) = &request.hostaddr else { return Ok(None) };
+    let port = match request.hostsvcid.as_deref() {
+        None => 0,
+        some => parse_port("hostsvcid", some)?,
+    };
+    Ok(Some(SocketAddr::new(parse_ip("hostaddr", hostaddr)?, port)))
+}
+
+/// Name of a host or subsystem; SPDK bounds only its length.
+fn check_nqn(field: &str, nqn: &str) -> Result<(), RpcError> {
+    if nqn.is_empty() || nqn.len() > NQN_BYTES_MAX {
+        return Err(invalid(format!("{field} {nqn:?}: 1 to {NQN_BYTES_MAX} bytes are allowed")));
+    }
+    Ok(())
+}
+
+fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
+    let table = Controllers::of(app.core());
+    let options: Options = table.options.borrow().clone();
+    let (address, from) = (address(&request)?, source(&request)?);
+    let subnqn = request.subnqn.clone().unwrap_or_default();
+    check_nqn("subnqn", &subnqn)?;
+    let hostnqn = request.hostnqn.clone().unwrap_or_else(|| Nqn::from_uuid(app.instance()).as_str().to_owned());
+    check_nqn("hostnqn", &hostnqn)?;
+    if !(1..=IO_QUEUES_MAX).contains(&request.num_io_queues) {
+        return Err(invalid(format!("num_io_queues {}: 1 to {IO_QUEUES_MAX} is allowed", request.num_io_queues)));
+    }
+    let timeouts = request.timeouts(&options)?;
+    // Hosts of different names are different hosts to a target, and so are different processes.
+    let hostid = Uuid::new_v5(&app.instance(), hostnqn.as_bytes()).into_bytes();
+    let params = ControllerParams {
+        keys: super::keys::of_attach(app, &request, (&hostnqn, &subnqn))?,
+        address,
+        from,
+        subnqn,
+        hostnqn,
+        hostid,
+        header_digest: request.hdgst,
+        data_digest: request.ddgst,
+        keep_alive_ms: options.keep_alive_timeout_ms,
+        disable_sq_flow_control: request.disable_sq_flow_control,
+        io_queues: request.num_io_queues,
+        queue_entries: QUEUE_ENTRIES,
+        socket_ns: options.socket_ns(),
+        connect_ns: request.fabrics_connect_timeout_us.max(1).saturating_mul(1000),
+        admin_ns: options.admin_ns(),
+        io_ns: options.io_ns(),
+    };
+    let aborts = options.action_on_timeout == TimeoutAction::Abort && !request.addax_no_replay;
+    let (retries, generate_uuids) = (options.bdev_retry_count, options.generate_uuids);
+    Ok(Plan { attach: request, params, timeouts, retries, aborts, generate_uuids })
+}
+
+/// Whether a controller can have another path beside it.
+fn check_beside(existing: &Ctrl, plan: &Plan) -> Result<(), RpcError> {
+    let name = &plan.attach.name;
+    let already = |text: String| Err(RpcError::new(-i64::from(libc::EALREADY), text));
+    let differs =
+        |what, value: &str| Err(invalid(format!("A controller named {name} already exists, but {what} ({value})")));
+    if plan.attach.multipath == Multipath::Disable {
+        return already(format!("A controller named {name} already exists and multipath is disabled"));
+    }
+    if existing.params.subnqn != plan.params.subnqn {
+        return differs("uses a different subnqn", &existing.params.subnqn);
+    }
+    if existing.params.hostnqn != plan.params.hostnqn {
+        return differs("uses a different hostnqn", &existing.params.hostnqn);
+    }
+    let is_multipath = |attach: &Attach| attach.multipath == Multipath::Multipath;
+    let same_source = existing.params.from == plan.params.from;
+    if existing.addresses().contains(&plan.params.address) && (same_source || !is_multipath(&plan.attach)) {
+        return already(format!("A controller named {name} already exists with the specified network path"));
+    }
+    if existing.attach.addax_no_replay || plan.attach.addax_no_replay {
+        return differs("there is only one path without replay", "addax_no_replay");
+    }
+    if is_multipath(&existing.attach) != is_multipath(&plan.attach) {
+        return differs("all its paths need the same mode", "multipath or failover");
+    }
+    let keys = |params: &ControllerParams| params.keys.saved_in(json!({}));
+    if !is_multipath(&plan.attach) && keys(&existing.params) != keys(&plan.params) {
+        return differs("all its addresses need the same keys", "psk, dhchap_key, dhchap_ctrlr_key");
+    }
+    if existing.state() == State::Deleting && !is_multipath(&plan.attach) {
+        return Err(RpcError::errno(libc::EBUSY));
+    }
+    Ok(())
+}
+
+async fn attach(app: &App, params: Option<Value>) -> RpcResult {
+    let request: Attach = decode(params, decode_failed)?;
+    if request.name.is_empty() {
+        return Err(invalid("name \"\": at least one character is needed".to_owned()));
+    }
+    let plan = plan(app, request)?;
+    let name = plan.attach.name.clone();
+    let existing = Controllers::of(app.core()).paths(&name);
+    existing.iter().try_for_each(|existing| check_beside(existing, &plan))?;
+    let attached: Result<_, HostError> = match existing.first().filter(|_| plan.attach.multipath == Multipath::Failover)
+    {
+        Some(ctrl) => ctrl.add_address(plan.params.address).await.map(|()| Rc::clone(ctrl)),
+        None => Ctrl::attach(app, plan).await,
+    };
+    match attached {
+        Ok(ctrl) => {
+            // What is not examined by itself need not wait for what is.
+            if !ctrl.attach.addax_no_replay {
+                crate::bdev::examine::settled(app).await;
+            }
+            Ok(json!(ctrl.device_names()))
+        }
+        Err(error) => {
+            tracing::error!(controller = name, %error, "cannot attach");
+            Err(RpcError::errno(libc::EIO))
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Get {
+    name: Option<String>,
+}
+
+fn get_controllers(app: &App, params: Option<Value>) -> RpcResult {
+    let request: Get = decode(params, decode_failed)?;
+    let table = Controllers::of(app.core());
+    if let Some(name) = &request.name
+        && table.paths(name).is_empty()
+    {
+        return Err(invalid(format!("Controller {name} does not exist")));
+    }
+    let by_name = table.by_name.borrow();
+    let wanted = by_name.iter().filter(|(n, _)| request.name.as_ref().is_none_or(|name| name == *n));
+    let ctrlrs = |paths: &[Rc<Ctrl>]| paths.iter().map(|ctrl| describe(ctrl)).collect::<Vec<_>>();
+    Ok(wanted.map(|(name, paths)| json!({ "name": name, "ctrlrs": ctrlrs(paths) })).collect())
+}
+
+fn describe(ctrl: &Ctrl) -> Value {
+    let text = |text: &Option<String>| text.clone().unwrap_or_default();
+    let trids: Vec<Value> = ctrl.addresses().into_iter().map(|address| ctrl.trid(address)).collect();
+    let mut described = json!({
+        "state": ctrl.state().word(),
+        "trid": trids[0],
+        "cntlid": ctrl.cntlid().unwrap_or_default(),
+        "host": {
+            "nqn": ctrl.params.hostnqn,
+            "addr": text(&ctrl.attach.hostaddr),
+            "svcid": text(&ctrl.attach.hostsvcid),
+            "no_shn_notification": false,
+        },
+    });
+    if trids.len() > 1 {
+        described["alternate_trids"] = json!(trids[1..]);
+    }
+    described
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Detach {
+    name: String,
+    trtype: Option<String>,
+    traddr: Option<String>,
+    adrfam: Option<String>,
+    trsvcid: Option<String>,
+    subnqn: Option<String>,
+    hostaddr: Option<String>,
+    hostsvcid: Option<String>,
+}
+
+impl Detach {
+    /// Whether the members that are given are those of the controller at that address.
+    fn names(&self, ctrl: &Ctrl, address: SocketAddr) -> bool {
+        let trid = ctrl.trid(address);
+        let same = |given: &Option<String>, has: &str| given.as_ref().is_none_or(|g| g.eq_ignore_ascii_case(has));
+        let member = |name: &str| trid[name].as_str().unwrap_or_default().to_owned();
+        same(&self.trtype, "TCP")
+            && same(&self.adrfam, &member("adrfam"))
+            && same(&self.traddr, &member("traddr"))
+            && same(&self.trsvcid, &member("trsvcid"))
+            && self.subnqn.as_ref().is_none_or(|n| *n == ctrl.params.subnqn)
+            && same(&self.hostaddr, ctrl.attach.hostaddr.as_deref().unwrap_or_default())
+            && same(&self.hostsvcid, ctrl.attach.hostsvcid.as_deref().unwrap_or_default())
+    }
+}
+
+async fn detach(app: &App, params: Option<Value>) -> RpcResult {
+    let request: Detach = decode(params, decode_failed)?;
+    let mut paths = Controllers::of(app.core()).paths(&request.name);
+    paths.retain(|ctrl| ctrl.state() != State::Deleting);
+    if paths.is_empty() {
+        return Err(RpcError::errno(libc::ENODEV));
+    }
+    let named = |ctrl: &Ctrl| ctrl.addresses().into_iter().filter(|at| request.names(ctrl, *at)).collect::<Vec<_>>();
+    let gone: Vec<_> = paths.iter().map(|ctrl| (ctrl, named(ctrl))).filter(|(_, at)| !at.is_empty()).collect();
+    if gone.is_empty() {
+        return Err(RpcError::errno(libc::ENXIO));
+    }
+    join_all(gone.iter().map(|(ctrl, addresses)| ctrl.detach_from(addresses))).await;
+    Ok(json!(true))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Reset {
+    name: String,
+    cntlid: Option<u16>,
+}
+
+async fn reset(app: &App, params: Option<Value>) -> RpcResult {
+    let request: Reset = decode(params, decode_failed)?;
+    let mut paths = Controllers::of(app.core()).paths(&request.name);
+    paths.retain(|ctrl| request.cntlid.is_none_or(|id| ctrl.cntlid() == Some(id)));
+    if paths.is_empty() {
+        return Err(RpcError::errno(libc::ENODEV));
+    }
+    // One after the other, so that the others serve meanwhile.
+    let mut all = true;
+    for ctrl in paths {
+        all &= ctrl.reset().await;
+    }
+    if all { Ok(json!(true)) } else { Err(RpcError::errno(libc::EIO)) }
+}

@@ -1,0 +1,173 @@
+//! The area of checksums: for each region a page with one checksum per few blocks of the volume.
+//!
+//! | bytes | field |
+//! |---|---|
+//! | 0..4 | CRC of the rest of the page |
+//! | 4..8 | region |
+//! | 8..16 | stamp that the region had when the page was written |
+//! | 16..20 | of which volume, lineage and layout it is ([`page_tag`]) |
+//! | 20..24 | number of checksums |
+//! | 24..28 | series: the page counts only on a replica whose superblock names the same one |
+//! | 32.. | checksums of 4 bytes; 0 is none |
+//!
+//! A page fills whole meta blocks, so that no page is read to write another. It counts only for a region that has its
+//! stamp. The area lies behind the stamps, and a meta area may end before it.
+
+use super::{Geometry, META_BLOCK_BYTES, Stamp, array, put, u32_at, u64_at};
+use crate::membership::record::{Lineage, VolumeId};
+
+/// Bytes of the volume that a checksum covers, or one block where that is larger.
+pub const SUM_UNIT: u32 = 4096;
+
+const AT_REGION: usize = 4;
+const AT_STAMP: usize = 8;
+const AT_TAG: usize = 16;
+const AT_COUNT: usize = 20;
+const AT_SERIES: usize = 24;
+const HEADER: usize = 32;
+const SUM_BYTES: usize = 4;
+
+/// Blocks of the volume that a checksum covers.
+#[must_use]
+pub fn sum_blocks(block_size: u32) -> u32 {
+    (SUM_UNIT / block_size.max(1)).max(1)
+}
+
+/// Where the pages lie.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SumsArea {
+    start: u64,
+    regions: u32,
+    /// Checksums of a region.
+    pub(crate) per_region: u32,
+    /// Meta blocks of a page.
+    pub(crate) page_blocks: u32,
+}
+
+impl SumsArea {
+    /// Pages of a layout, with a checksum for each `sum_blocks`.
+    #[must_use]
+    pub fn new(geometry: &Geometry, sum_blocks: u32) -> Self {
+        let per_region = u32::try_from(geometry.region_blocks().div_ceil(u64::from(sum_blocks.max(1))));
+        let per_region = per_region.unwrap_or(u32::MAX / 8);
+        let bytes = HEADER + per_region as usize * SUM_BYTES;
+        let page_blocks = u32::try_from(bytes.div_ceil(META_BLOCK_BYTES)).unwrap_or(u32::MAX);
+        Self { start: geometry.blocks(), regions: geometry.regions(), per_region, page_blocks }
+    }
+
+    /// The first meta block of a region's page.
+    #[must_use]
+    pub fn page(&self, region: u32) -> u64 {
+        self.start + u64::from(region) * u64::from(self.page_blocks)
+    }
+
+    /// Meta blocks up to the end of the area: what the meta device must have to keep checksums.
+    #[must_use]
+    pub fn end(&self) -> u64 {
+        self.page(self.regions)
+    }
+}
+
+/// What a page must say of itself to count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PageId {
+    /// Whose it is.
+    pub region: u32,
+    /// The region's stamp.
+    pub stamp: Stamp,
+    /// See [`page_tag`].
+    pub tag: u32,
+}
+
+/// Tells pages of one volume, lineage and layout from all others: stamps compare only within these.
+#[must_use]
+pub fn page_tag(volume: &VolumeId, lineage: &Lineage, geometry: &Geometry, sum_blocks: u32) -> u32 {
+    let text = format!("{volume}/{lineage}/{}/{}/{sum_blocks}", geometry.size_blocks(), geometry.region_blocks());
+    crc_fast::crc32_iscsi(text.as_bytes())
+}
+
+/// The bytes of a page.
+#[must_use]
+pub fn encode_page(area: &SumsArea, id: PageId, sums: impl Iterator<Item = u32>) -> Vec<u8> {
+    let mut page = vec![0; area.page_blocks as usize * META_BLOCK_BYTES];
+    put(&mut page, AT_REGION, &id.region.to_le_bytes());
+    put(&mut page, AT_STAMP, &id.stamp.number().to_le_bytes());
+    put(&mut page, AT_TAG, &id.tag.to_le_bytes());
+    put(&mut page, AT_COUNT, &area.per_region.to_le_bytes());
+    for (i, sum) in sums.take(area.per_region as usize).enumerate() {
+        put(&mut page, HEADER + i * SUM_BYTES, &sum.to_le_bytes());
+    }
+    let crc = crc_fast::crc32_iscsi(&page[AT_REGION..]);
+    put(&mut page, 0, &crc.to_le_bytes());
+    page
+}
+
+/// A page as a replica of this series stores it.
+#[must_use]
+pub fn page_in_series(page: &[u8], series: u32) -> Vec<u8> {
+    let mut page = page.to_vec();
+    put(&mut page, AT_SERIES, &series.to_le_bytes());
+    let crc = crc_fast::crc32_iscsi(page.get(AT_REGION..).unwrap_or_default());
+    put(&mut page, 0, &crc.to_le_bytes());
+    page
+}
+
+/// The series that a page belongs to.
+#[must_use]
+pub fn page_series(page: &[u8]) -> u32 {
+    u32_at(page, AT_SERIES)
+}
+
+/// The stamp that a page says it has.
+#[must_use]
+pub fn page_stamp(page: &[u8]) -> Stamp {
+    Stamp::of_number(u64_at(page, AT_STAMP))
+}
+
+/// The checksums of a page; `None` when it is damaged, torn or of another time.
+#[must_use]
+pub fn decode_page(area: &SumsArea, id: PageId, page: &[u8]) -> Option<Vec<u32>> {
+    let whole = page.len() == area.page_blocks as usize * META_BLOCK_BYTES
+        && u32_at(page, AT_REGION) == id.region
+        && u64_at(page, AT_STAMP) == id.stamp.number()
+        && u32_at(page, AT_TAG) == id.tag
+        && u32_at(page, AT_COUNT) == area.per_region
+        && u32_at(page, 0) == crc_fast::crc32_iscsi(&page[AT_REGION..]);
+    let sums = page.get(HEADER..)?.chunks_exact(SUM_BYTES).take(area.per_region as usize);
+    whole.then(|| sums.map(|sum| u32::from_le_bytes(array(sum, 0))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::record::Epoch;
+
+    #[test]
+    fn a_page_counts_only_as_a_whole_and_for_its_region_stamp_and_volume() {
+        let geometry = Geometry::for_volume(1 << 20, 512).unwrap();
+        let area = SumsArea::new(&geometry, sum_blocks(512));
+        assert_eq!((area.per_region, area.page_blocks, area.end() - geometry.blocks()), (256, 1, 512));
+        let id = PageId { region: 7, stamp: Stamp::new(Epoch(3), 1), tag: 9 };
+        let mut page = encode_page(&area, id, 1..);
+        assert_eq!(decode_page(&area, id, &page), Some((1..=256).collect()));
+        let others =
+            [PageId { region: 6, ..id }, PageId { stamp: Stamp::new(Epoch(3), 2), ..id }, PageId { tag: 8, ..id }];
+        assert!(others.iter().all(|other| decode_page(&area, *other, &page).is_none()));
+        page[600] ^= 1;
+        assert_eq!(decode_page(&area, id, &page), None);
+        assert_eq!(decode_page(&area, id, &[]), None);
+    }
+
+    #[test]
+    fn large_regions_have_pages_of_several_blocks() {
+        let geometry = Geometry::new(1 << 20, 8192).unwrap();
+        let area = SumsArea::new(&geometry, 8);
+        assert_eq!((area.per_region, area.page_blocks), (1024, 2));
+        let id = PageId { region: 0, stamp: Stamp::new(Epoch(1), 0), tag: 0 };
+        assert_eq!(decode_page(&area, id, &encode_page(&area, id, 5..)), Some((5..1029).collect()));
+        let lineage = |name| Lineage::new(name).unwrap();
+        let volume = VolumeId::new("v").unwrap();
+        let tag = |name| page_tag(&volume, &lineage(name), &geometry, 8);
+        assert_ne!(tag("a"), tag("b"));
+    }
+}

@@ -1,0 +1,531 @@
+//! Comparing what members hold with what it must be, and repairing it.
+//!
+//! *What it is.* One window of the volume at a time: first what a read found to be wrong, then, while a *pass* is under
+//! way, all of the volume from its beginning on:
+//! ```text
+//! Free ─▶ Locking ─▶ Loading ─▶ Asking ─────────▶ judged ─▶ part: Reading ─▶ Writing ─▶ next part … ─▶ Free
+//!        (range lock: Copy)  │  every member reads and           └ a member that has it, to those that have not
+//!                            └ pages of checksums ([`crate::integrity::checksum_io`])    tells checksums
+//! ```
+//! [`judge`] decides for each checksum. Where one is known it says who is right. Where none is, members that are equal
+//! are right, and their checksum is learned; when they differ nothing is voted: it is told, and stays as it is.
+//!
+//! *Invariants.* It runs only while all members are there and equal, and nobody is copied to. No host writes to a
+//! window. What is written to repair was checked after it was read. How fast windows of a pass follow each other is
+//! decided by [`crate::rebuild::throttle`].
+//!
+//! *When things fail.* A leg that is lost: the window is given up, and begins anew when it is back or has left. A
+//! member that cannot read blocks gets them from another; one that cannot be written leaves, but for lack of space.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::events::{Action, CopySlot, DropReason, Event, IoId, LegError, LegId, Nanos, Op, Payload, RotOutcome};
+use crate::integrity::checksums::UNKNOWN;
+use crate::io::range_lock::{LockKey, LockKind};
+use crate::mirror::legs::{Leg, LegMask, Owner, Role};
+use crate::mirror::{Life, LockOwner, Mirror};
+
+/// Ranges that reads found and that wait. Further ones are found by the next read, or by a pass.
+const WANTED_MAX: usize = 256;
+/// Ranges that no member can deliver, of which it is not told again before the next pass.
+const HOPELESS_MAX: usize = 256;
+/// So often a window is begun anew when what was right a moment ago cannot be read.
+const TRIES_MAX: u32 = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Stage {
+    #[default]
+    Free,
+    Locking,
+    Loading,
+    Asking,
+    Reading,
+    Writing,
+    /// Given up; I/O is in flight.
+    Draining,
+}
+
+/// What is to be done about a checksum's blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Fine,
+    Learn(u32),
+    Repair { from: LegId, to: LegMask },
+    Tell { legs: LegMask, outcome: RotOutcome },
+}
+
+/// Blocks of which the same is to be said.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Part {
+    lba: u64,
+    blocks: u32,
+    from: LegId,
+    to: LegMask,
+}
+
+#[derive(Debug, Default)]
+struct Window {
+    stage: Stage,
+    lba: u64,
+    blocks: u32,
+    lock: Option<LockKey>,
+    sent: LegMask,
+    told: Vec<(LegId, Option<Arc<[u32]>>)>,
+    /// What is to be repaired, the last first.
+    parts: Vec<Part>,
+    tries: u32,
+    /// It is of the pass.
+    of_pass: bool,
+}
+
+/// What was found, in blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Found {
+    /// Looked at on all members.
+    pub checked: u64,
+    /// Written anew on a member.
+    pub repaired: u64,
+    /// No member has them.
+    pub lost: u64,
+    /// Members differ, or one had no room for what is right.
+    pub undecided: u64,
+}
+
+/// A scrub from outside.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ScrubStatus {
+    /// A pass is under way.
+    pub running: bool,
+    /// Where it goes on.
+    pub next: u64,
+    /// Passes that came to the end of the volume.
+    pub passes: u64,
+    /// By the latest pass.
+    pub pass: Found,
+    /// Since the volume was opened, also by reads.
+    pub all: Found,
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Scrub {
+    wanted: VecDeque<(u64, u32)>,
+    hopeless: VecDeque<(u64, u32)>,
+    window: Window,
+    status: ScrubStatus,
+    bytes_per_s: u64,
+    /// By that limit, no window of the pass begins before.
+    not_before: Nanos,
+    /// Checksums that the input being taken brought.
+    arrived: Option<Arc<[u32]>>,
+}
+
+impl Scrub {
+    /// A read found something wrong there.
+    pub(crate) fn want(&mut self, lba: u64, blocks: u32) {
+        let end = lba + u64::from(blocks);
+        let is_hopeless = |(start, len): &(u64, u32)| lba <= *start && start + u64::from(*len) <= end;
+        let Window { lba: start, blocks: len, .. } = self.window;
+        let is_under_way = !self.is_still() && start <= lba && end <= start + u64::from(len);
+        let known = self.wanted.contains(&(lba, blocks)) || self.hopeless.iter().any(is_hopeless) || is_under_way;
+        if !known && self.wanted.len() < WANTED_MAX {
+            self.wanted.push_back((lba, blocks));
+        }
+    }
+
+    /// Ends the pass. The window under way is finished.
+    pub(crate) fn end(&mut self) {
+        self.status.running = false;
+        self.wanted.clear();
+    }
+
+    /// Nothing is under way.
+    pub(crate) fn is_still(&self) -> bool {
+        self.window.stage == Stage::Free
+    }
+
+    /// Nothing is to be done.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_still() && self.wanted.is_empty() && !self.status.running
+    }
+
+    pub(crate) fn has_pass(&self) -> bool {
+        self.status.running
+    }
+
+    pub(crate) fn status(&self) -> ScrubStatus {
+        self.status
+    }
+
+    /// What is being read to be written elsewhere.
+    pub(crate) fn read_part(&self) -> Option<(u64, u32)> {
+        let part = self.window.parts.last().filter(|_| self.window.stage == Stage::Reading)?;
+        Some((part.lba, part.blocks))
+    }
+
+    fn count(&mut self, add: impl Fn(&mut Found)) {
+        add(&mut self.status.all);
+        if self.window.of_pass {
+            add(&mut self.status.pass);
+        }
+    }
+}
+
+/// Decides by the checksum that blocks must have, if that is known, and by what each member holds; `None` is
+/// unreadable.
+fn judge(right: u32, held: &[(LegId, Option<u32>)]) -> Verdict {
+    let all = held.iter().fold(LegMask::EMPTY, |all, (leg, _)| all.or(LegMask::of(*leg)));
+    let mut readable = held.iter().filter_map(|(_, sum)| *sum);
+    let first = readable.next();
+    let truth = if right == UNKNOWN { first.filter(|sum| readable.all(|other| other == *sum)) } else { Some(right) };
+    let Some(truth) = truth else {
+        let outcome = if first.is_some() { RotOutcome::Undecided } else { RotOutcome::Lost };
+        return Verdict::Tell { legs: all, outcome };
+    };
+    let good =
+        held.iter().filter(|(_, sum)| *sum == Some(truth)).fold(LegMask::EMPTY, |m, (l, _)| m.or(LegMask::of(*l)));
+    let bad = all.without(good);
+    match good.iter().next() {
+        None => Verdict::Tell { legs: all, outcome: RotOutcome::Lost },
+        Some(from) if !bad.is_empty() => Verdict::Repair { from, to: bad },
+        Some(_) if right == UNKNOWN => Verdict::Learn(truth),
+        Some(_) => Verdict::Fine,
+    }
+}
+
+impl Mirror {
+    /// Blocks of a checksum; `None` when the runner tells none.
+    fn sum_blocks(&self) -> Option<u32> {
+        self.options.sums.map(|sums| sums.blocks.max(1)).filter(|unit| *unit <= self.copies.window())
+    }
+
+    /// The buffer of what is repaired: the last one.
+    pub(crate) fn scrub_slot(&self) -> CopySlot {
+        CopySlot(self.copies.depth() + 1 + self.regions.depth())
+    }
+
+    pub(crate) fn begin_scrub(&mut self, from: u64, bytes_per_s: u64) {
+        let status = &mut self.scrub.status;
+        let next = from.min(self.num_blocks);
+        (status.running, status.next, status.pass) = (true, next, Found::default());
+        (self.scrub.bytes_per_s, self.scrub.not_before) = (bytes_per_s, 0);
+        self.scrub.hopeless.clear();
+        self.scrub.window.of_pass = false; // What is under way belongs to an earlier one.
+    }
+
+    /// All members are there and equal, and nothing else is copied.
+    fn may_scrub(&self) -> bool {
+        let member = |l: &Leg| l.is_source() && l.role == Role::Member;
+        self.life == Life::Running
+            && self.copies.has_no_jobs()
+            && self.barrier.is_none()
+            && self.expansion.is_none()
+            && self.inherited_left() == 0
+            && self.legs.iter().filter(|l| l.role != Role::Dropped).all(member)
+    }
+
+    /// Begins the next window, or moves the one under way.
+    pub(crate) fn pump_scrub(&mut self, out: &mut Vec<Action>) {
+        if self.scrub.is_idle() {
+            return;
+        }
+        if self.scrub.is_still() {
+            self.next_window(out);
+        } else {
+            self.step_scrub(out);
+        }
+    }
+
+    fn next_window(&mut self, out: &mut Vec<Action>) {
+        let Some(unit) = self.sum_blocks().map(u64::from) else {
+            return self.scrub.end();
+        };
+        if !self.may_scrub() {
+            return;
+        }
+        let most = u64::from(self.copies.window()) / unit * unit;
+        let (lba, end, of_pass) = match self.scrub.wanted.pop_front() {
+            Some((lba, blocks)) => {
+                let (start, end) = (lba / unit * unit, (lba + u64::from(blocks)).next_multiple_of(unit));
+                if start + most < end {
+                    let rest = u32::try_from(end - start - most).unwrap_or(u32::MAX);
+                    self.scrub.wanted.push_front((start + most, rest));
+                }
+                (start, end.min(start + most), false)
+            }
+            None if !self.scrub.status.running => return,
+            None => {
+                let Some(blocks) = self.next_of_pass(unit, most, out) else { return };
+                (self.scrub.status.next, self.scrub.status.next + blocks, true)
+            }
+        };
+        let end = end.min(self.num_blocks);
+        let blocks = u32::try_from(end - lba).unwrap_or(u32::MAX);
+        let (key, granted) = self.locks.acquire(lba, end, LockKind::Copy, LockOwner::Scrub);
+        let tries = if self.scrub.window.lba == lba { self.scrub.window.tries } else { 0 };
+        self.scrub.window =
+            Window { stage: Stage::Locking, lba, blocks, lock: Some(key), tries, of_pass, ..Window::default() };
+        if granted {
+            self.ready.push_back(LockOwner::Scrub);
+        }
+    }
+
+    /// Blocks of the next window of the pass, when it may begin now.
+    fn next_of_pass(&mut self, unit: u64, most: u64, out: &mut Vec<Action>) -> Option<u64> {
+        if self.scrub.status.next >= self.num_blocks {
+            self.scrub.status.running = false;
+            self.scrub.status.passes += 1;
+            out.push(Action::Event(Event::Scrubbed));
+            return None;
+        }
+        if !self.pages.is_complete() {
+            return None; // What was learned is written first; that wakes us.
+        }
+        if self.now < self.scrub.not_before {
+            self.pace.waits = Some(self.scrub.not_before);
+            return None;
+        }
+        if let Err(at) = self.pace.may_begin(self.now) {
+            self.pace.waits = Some(at);
+            return None;
+        }
+        let block = u64::from(self.block_size);
+        let wanted = (self.pace.window_bytes(self.now) / block / unit * unit).max(unit);
+        let blocks = wanted.min(most);
+        self.pace.began(self.now, blocks * block);
+        let nanos = u128::from(blocks * block) * 1_000_000_000;
+        if let Some(gap) = nanos.checked_div(u128::from(self.scrub.bytes_per_s)) {
+            self.scrub.not_before = self.now.saturating_add(u64::try_from(gap).unwrap_or(u64::MAX));
+        }
+        Some(blocks)
+    }
+
+    /// The window's range is locked.
+    pub(crate) fn start_scrub(&mut self, out: &mut Vec<Action>) {
+        let window = &mut self.scrub.window;
+        if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
+            window.stage = Stage::Loading;
+            self.step_scrub(out);
+        }
+    }
+
+    fn step_scrub(&mut self, out: &mut Vec<Action>) {
+        let Window { stage, lba, blocks, .. } = self.scrub.window;
+        match stage {
+            Stage::Loading if self.want_pages(lba, blocks) => {
+                if !self.may_scrub() {
+                    return self.give_up_window();
+                }
+                self.scrub.window.stage = Stage::Asking;
+                self.scrub.window.sent = self.legs.mask(Leg::is_source);
+                for leg in self.scrub.window.sent.iter() {
+                    let ids = self.book_sent(LegMask::of(leg), Owner::ScrubAsk, Op::Read, None);
+                    out.push(Action::SumIo { leg, io: ids.on(leg), lba, blocks });
+                }
+            }
+            Stage::Asking if self.scrub.window.sent.is_empty() => {
+                if !self.want_pages(lba, blocks) {
+                    return self.give_up_window(); // Others needed the room meanwhile.
+                }
+                self.judge_window(out);
+                self.next_part_of_scrub(out);
+            }
+            _ => {}
+        }
+    }
+
+    /// All members have told what they hold.
+    fn judge_window(&mut self, out: &mut Vec<Action>) {
+        let Window { lba, blocks, .. } = self.scrub.window;
+        let told = std::mem::take(&mut self.scrub.window.told);
+        let unit = self.sum_blocks().unwrap_or(1);
+        let count = (blocks / unit) as usize;
+        let right = self.sums().map_or_else(|| vec![UNKNOWN; count], |table| table.list(lba, blocks));
+        let mut runs: Vec<(Verdict, u64, u32)> = Vec::new();
+        let mut learned = false;
+        for (i, right) in right.iter().enumerate() {
+            let of = |sums: &Option<Arc<[u32]>>| sums.as_ref().and_then(|sums| sums.get(i).copied());
+            let held: Vec<(LegId, Option<u32>)> = told.iter().map(|(leg, sums)| (*leg, of(sums))).collect();
+            let verdict = judge(*right, &held);
+            let at = lba + i as u64 * u64::from(unit);
+            match (verdict, runs.last_mut()) {
+                (Verdict::Fine, _) => {}
+                (Verdict::Learn(sum), _) => {
+                    if let Some(table) = self.sums_mut() {
+                        learned = true;
+                        table.learn(lba, i, sum);
+                    }
+                }
+                (verdict, Some((same, from, len))) if *same == verdict && *from + u64::from(*len) == at => *len += unit,
+                _ => runs.push((verdict, at, unit)),
+            }
+        }
+        self.scrub.count(|found| found.checked += u64::from(blocks));
+        if let Some(regions) = self.wib.as_ref().filter(|_| learned).map(|w| w.geometry.regions_of(lba, blocks)) {
+            (regions.0..=regions.1).for_each(|region| self.pages.lacks(region));
+        }
+        for (verdict, lba, blocks) in runs.into_iter().rev() {
+            match verdict {
+                Verdict::Repair { from, to } => self.scrub.window.parts.push(Part { lba, blocks, from, to }),
+                Verdict::Tell { legs, outcome } => self.tell_rot(legs, (lba, blocks), outcome, out),
+                Verdict::Fine | Verdict::Learn(_) => {}
+            }
+        }
+    }
+
+    fn tell_rot(&mut self, legs: LegMask, (lba, blocks): (u64, u32), outcome: RotOutcome, out: &mut Vec<Action>) {
+        let count = u64::from(blocks);
+        self.scrub.count(|found| match outcome {
+            RotOutcome::Repaired => found.repaired += count,
+            RotOutcome::Lost => found.lost += count,
+            RotOutcome::Undecided => found.undecided += count,
+        });
+        if outcome == RotOutcome::Lost {
+            if self.scrub.hopeless.len() == HOPELESS_MAX {
+                self.scrub.hopeless.pop_front();
+            }
+            self.scrub.hopeless.push_back((lba, blocks));
+        }
+        out.extend(legs.iter().map(|leg| Action::Event(Event::Rot { leg, lba, blocks, outcome })));
+    }
+
+    /// Reads what is to be repaired next, or ends the window.
+    fn next_part_of_scrub(&mut self, out: &mut Vec<Action>) {
+        let Some(part) = self.scrub.window.parts.last().copied() else { return self.end_window() };
+        if !self.legs.get(part.from).is_some_and(Leg::is_source) {
+            return self.give_up_window();
+        }
+        self.scrub.window.stage = Stage::Reading;
+        self.scrub.window.sent = LegMask::of(part.from);
+        let payload = Payload::Copy(self.scrub_slot());
+        self.send(part.from, Owner::Scrub, Op::Read, (part.lba, part.blocks), payload, out);
+    }
+
+    fn end_window(&mut self) {
+        let Window { lba, blocks, of_pass, .. } = self.scrub.window;
+        if of_pass && self.scrub.status.running && self.scrub.status.next == lba {
+            self.scrub.status.next = lba + u64::from(blocks);
+        }
+        self.let_scrub_go();
+        self.scrub.window.tries = 0;
+    }
+
+    fn let_scrub_go(&mut self) {
+        let window = &mut self.scrub.window;
+        window.stage = if window.sent.is_empty() { Stage::Free } else { Stage::Draining };
+        window.told.clear();
+        window.parts.clear();
+        if let Some(key) = window.lock.take() {
+            self.release_lock(key);
+        }
+        self.rescan = true;
+    }
+
+    /// The window begins anew, unless it was in vain several times.
+    fn give_up_window(&mut self) {
+        let Window { lba, blocks, of_pass, tries, .. } = self.scrub.window;
+        if tries >= TRIES_MAX {
+            return self.end_window();
+        }
+        if !of_pass {
+            self.scrub.wanted.push_front((lba, blocks));
+        }
+        self.let_scrub_go();
+    }
+
+    /// A leg's answer, with the checksums that were asked for.
+    pub(crate) fn apply_sums(&mut self, leg: LegId, io: IoId, sums: Arc<[u32]>, out: &mut Vec<Action>) {
+        self.scrub.arrived = Some(sums);
+        self.apply_leg_done(self.now, leg, io, Ok(()), out);
+        self.scrub.arrived = None;
+    }
+
+    /// Notes an answer. False when it is of a window that was given up.
+    fn scrub_answered(&mut self, leg: LegId) -> bool {
+        let window = &mut self.scrub.window;
+        window.sent.remove(leg);
+        if window.stage == Stage::Draining && window.sent.is_empty() {
+            window.stage = Stage::Free;
+        }
+        !matches!(window.stage, Stage::Draining | Stage::Free)
+    }
+
+    pub(crate) fn scrub_told(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
+        let arrived = self.scrub.arrived.take();
+        if !self.scrub_answered(leg) {
+            return;
+        }
+        if result == Err(LegError::Gone) {
+            return self.give_up_window();
+        }
+        self.scrub.window.told.push((leg, arrived.filter(|_| result.is_ok())));
+        self.step_scrub(out);
+    }
+
+    pub(crate) fn scrub_io_done(
+        &mut self,
+        leg: LegId,
+        reads: bool,
+        result: Result<(), LegError>,
+        out: &mut Vec<Action>,
+    ) {
+        if !self.scrub_answered(leg) {
+            return;
+        }
+        let Some(part) = self.scrub.window.parts.last().copied() else { return };
+        match (reads, result) {
+            (_, Err(LegError::Gone)) => return self.give_up_window(),
+            (true, Err(_)) => {
+                self.scrub.window.tries += 1;
+                return self.give_up_window();
+            }
+            (true, Ok(())) => return self.write_part(part, out),
+            (false, Ok(())) => self.tell_rot(LegMask::of(leg), (part.lba, part.blocks), RotOutcome::Repaired, out),
+            (false, Err(error)) => {
+                if error == LegError::NoSpace || !self.eject_or_drop(leg, DropReason::WriteFailed(error)) {
+                    self.tell_rot(LegMask::of(leg), (part.lba, part.blocks), RotOutcome::Undecided, out);
+                }
+            }
+        }
+        if self.scrub.window.sent.is_empty() {
+            self.scrub.window.parts.pop();
+            self.next_part_of_scrub(out);
+        }
+    }
+
+    fn write_part(&mut self, part: Part, out: &mut Vec<Action>) {
+        let targets = part.to.and(self.legs.mask(Leg::is_sendable));
+        if targets != part.to {
+            return self.give_up_window();
+        }
+        self.scrub.window.stage = Stage::Writing;
+        self.scrub.window.sent = targets;
+        let payload = Payload::Copy(self.scrub_slot());
+        for leg in targets.iter() {
+            // Durable at once: the bit of its region may be clear, or about to be.
+            self.send(leg, Owner::Scrub, Op::Write { fua: true }, (part.lba, part.blocks), payload, out);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checksum_says_who_is_right_and_nobody_votes_without() {
+        let [a, b, c] = [0, 1, 2].map(LegId);
+        let mask = |legs: &[LegId]| legs.iter().fold(LegMask::EMPTY, |m, l| m.or(LegMask::of(*l)));
+        let tell = |legs: &[LegId], outcome| Verdict::Tell { legs: mask(legs), outcome };
+        let held = |sums: [Option<u32>; 3]| [(a, sums[0]), (b, sums[1]), (c, sums[2])];
+        let (five, six) = (Some(5), Some(6));
+        assert_eq!(judge(5, &held([five; 3])), Verdict::Fine);
+        assert_eq!(judge(5, &held([six, five, None])), Verdict::Repair { from: b, to: mask(&[a, c]) });
+        assert_eq!(judge(5, &held([six, six, None])), tell(&[a, b, c], RotOutcome::Lost), "also when they agree");
+        assert_eq!(judge(UNKNOWN, &held([five; 3])), Verdict::Learn(5));
+        assert_eq!(judge(UNKNOWN, &held([five, five, six])), tell(&[a, b, c], RotOutcome::Undecided), "no majority");
+        assert_eq!(judge(UNKNOWN, &held([five, None, five])), Verdict::Repair { from: a, to: mask(&[b]) });
+        assert_eq!(judge(UNKNOWN, &held([None; 3])), tell(&[a, b, c], RotOutcome::Lost));
+    }
+}

@@ -1,0 +1,76 @@
+//! In-sync replicas that run out of space (rule 27).
+//!
+//! A full replica leaves the in-sync set, and the host sees no error, only if enough other replicas took the write (see
+//! [`Mirror::may_go_on_with`]). Otherwise it stays, and the write fails with [`HostError::NoSpace`]:
+//!
+//! | The write that hit the full disk | The replica may leave | It may not |
+//! |---|---|---|
+//! | Data of a host ([`crate::io::host`]) | It leaves; the write is acknowledged after the membership update | The range is resynchronized ([`crate::io::write_repair`]), then the write fails |
+//! | The metadata area (here) | It leaves once the others hold all metadata | Changes that need new metadata fail before any data is sent; the metadata write is retried after each grace window |
+//! | A resync ([`crate::io::write_repair`], [`crate::bitmap::resync`]) | It becomes the source, because its own content needs no space | The same |
+//! | A rebuild ([`crate::rebuild`]) | The rebuild ends; its target is not in sync | The same |
+//!
+//! *Invariants.* Nothing here delays a read. A full metadata area is never treated as up to date, so no data is sent, and no change
+//! is acknowledged, without the write-intent bits and the superblock that rules 6 and 18 require.
+
+use crate::bitmap::persist::LegMeta;
+use crate::events::{Action, DropReason, HostError, LegError};
+use crate::io::host::Stage;
+use crate::mirror::Mirror;
+use crate::mirror::legs::{Leg, LegMask, Role};
+
+impl Mirror {
+    /// Whether full replicas may leave when `holders`, in-sync replicas that stay, have the write: these must number at least
+    /// `minInSync` and at least half of the requested replica count.
+    pub(crate) fn may_go_on_with(&self, holders: LegMask) -> bool {
+        #[cfg(feature = "planted-bugs")]
+        match self.options.bug {
+            Some(crate::PlantedBug::Rule27LeavesTooFew) => return !holders.is_empty(),
+            Some(crate::PlantedBug::Rule27NeverLeaves) => return false,
+            _ => {}
+        }
+        let config = &self.gate.config;
+        let requested = self.replica_count.map_or(config.in_sync.len(), |count| count as usize);
+        holders.len() >= config.members_min() && holders.len() * 2 >= requested
+    }
+
+    /// Acts on in-sync replicas whose metadata area is full.
+    pub(crate) fn pump_space(&mut self, out: &mut Vec<Action>) {
+        let stays = |leg: &Leg| leg.role == Role::Member && leg.eject.is_none();
+        let full = self.legs.mask(|leg| stays(leg) && leg.meta.as_deref().is_some_and(LegMeta::is_full));
+        self.meta.blocked = false;
+        if full.is_empty() {
+            return;
+        }
+        let others = self.legs.mask(stays).without(full);
+        // A replica with a write in flight may be about to report a full disk too.
+        let current = self.legs.mask(|leg| leg.is_up() && leg.meta.as_deref().is_none_or(LegMeta::is_current));
+        if self.may_go_on_with(others.and(current)) {
+            // A retry that is in flight may still succeed.
+            let failed = self.legs.mask(|leg| leg.meta.as_deref().is_some_and(|meta| meta.is_paused(self.now)));
+            for leg in full.and(failed).iter() {
+                self.eject_or_drop(leg, DropReason::MetaFailed(LegError::NoSpace));
+            }
+        } else if !self.may_go_on_with(others) {
+            self.meta.blocked = true;
+            self.fail_unsent_changes(out);
+        }
+    }
+
+    /// Fails the changes that wait for a metadata write. None of their data was sent.
+    fn fail_unsent_changes(&mut self, out: &mut Vec<Action>) {
+        self.marks.forget_waiting();
+        for slot in 0..self.host.slots() {
+            let Some(op) = self.host.get(slot) else { continue };
+            if matches!(op.stage, Stage::Marking | Stage::Parked) && op.op.changes_blocks() {
+                self.answer(slot, Err(HostError::NoSpace), out);
+            }
+        }
+    }
+
+    /// Whether a change could not be acknowledged, because a full replica that may not leave lacks the membership record.
+    #[inline]
+    pub(crate) fn is_blocked_by_space(&self) -> bool {
+        self.meta.blocked && !self.meta.carried
+    }
+}

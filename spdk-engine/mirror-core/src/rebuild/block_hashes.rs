@@ -1,0 +1,285 @@
+//! Finding out by hashes which blocks of a region differ, so that only those are copied.
+//!
+//! *What it is.* A step of a copy window (see [`crate::rebuild`]), between its range lock and its first read:
+//! ```text
+//! Locking ─▶ Hashing: a member and every target are asked ─▶ all have answered ─▶ part ─▶ part ─▶ … ─▶ Free
+//!                │ a target does not tell: all of the window is a part of its
+//!                └ no member tells: the whole window is read and written
+//! ```
+//! A *part* is a run of blocks that differ on the same targets. Only targets that hold an earlier state are asked: of one
+//! that is new, or of another lineage, nothing is to be expected but a wasted read.
+//!
+//! *Invariants.* The window's lock is held from before the first question until the last part is written: what was compared
+//! is what is copied, and no host writes in between. A target's blocks that are equal are as good as written: they are
+//! durable only with the next flush of that leg, so a cache that it loses before counts as lost writes (rule 1). What a leg
+//! answered before its connection was lost is forgotten when it is back.
+//!
+//! *When things fail.* A connection that is lost: the leg is asked again when it is back; for a member another one is asked at
+//! once. A member that cannot read the blocks: another one. A leg that does not know the question is not asked again until it
+//! has reconnected, and gets whole windows.
+
+use std::sync::Arc;
+
+use crate::HASH_BYTES;
+use crate::events::{Action, CopySlot, IoId, LegError, LegId, Op};
+use crate::mirror::Mirror;
+use crate::mirror::legs::{Leg, LegMask, Owner};
+use crate::rebuild::{Copies, Stage, Window};
+
+/// What is known of a window's blocks.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Ask {
+    /// The member that they are compared with.
+    source: Option<LegId>,
+    answers: Vec<(LegId, Arc<[u8]>)>,
+    /// Legs that could not tell of this window.
+    mute: LegMask,
+    /// By hash: on whom its blocks differ. Empty until all have answered.
+    differs: Vec<LegMask>,
+}
+
+impl Ask {
+    /// Nothing is known.
+    pub(crate) fn begin(&mut self) {
+        (self.source, self.mute) = (None, LegMask::EMPTY);
+        self.answers.clear();
+        self.differs.clear();
+    }
+
+    fn has(&self, leg: LegId) -> bool {
+        self.answers.iter().any(|(id, _)| *id == leg)
+    }
+
+    fn forget(&mut self, leg: LegId) {
+        self.answers.retain(|(id, _)| *id != leg);
+        if self.source == Some(leg) {
+            self.source = None;
+        }
+    }
+
+    /// Compares what the targets answered; `blind` ones are taken to differ everywhere. Gives how many hashes of each asked
+    /// target are equal.
+    fn compare(&mut self, hashes: usize, blind: LegMask) -> Vec<(LegId, Vec<bool>)> {
+        self.differs.clear();
+        self.differs.resize(hashes, blind);
+        let source = self.answers.iter().find(|(id, _)| Some(*id) == self.source);
+        let Some((source, truth)) = source.map(|(id, data)| (*id, Arc::clone(data))) else { return Vec::new() };
+        let mut equal = Vec::new();
+        for (leg, data) in self.answers.iter().filter(|(id, _)| *id != source && !blind.contains(*id)) {
+            let same = truth.chunks(HASH_BYTES).zip(data.chunks(HASH_BYTES)).map(|(a, b)| a == b);
+            let same: Vec<bool> = same.collect();
+            for (place, _) in self.differs.iter_mut().zip(&same).filter(|(_, same)| !**same) {
+                place.insert(*leg);
+            }
+            equal.push((*leg, same));
+        }
+        self.answers.clear();
+        equal
+    }
+
+    /// The next part of a window, from the block `next` on: where it lies, and who lacks it.
+    pub(crate) fn part(&self, next: u32, window: &Window, hash_blocks: u32) -> Option<((u32, u32), LegMask)> {
+        let hash_blocks = hash_blocks.max(1);
+        let lack = |i: usize| self.differs.get(i).map_or(LegMask::EMPTY, |mask| mask.and(window.targets));
+        let first = (next.div_ceil(hash_blocks) as usize..self.differs.len()).find(|i| !lack(*i).is_empty())?;
+        let who = lack(first);
+        let end = (first..self.differs.len()).find(|i| lack(*i) != who).unwrap_or(self.differs.len());
+        let at = |i: usize| u32::try_from(i).unwrap_or(u32::MAX).saturating_mul(hash_blocks).min(window.blocks);
+        let offset = at(first);
+        Some(((offset, at(end) - offset), who))
+    }
+}
+
+impl Copies {
+    /// A leg is back: what it said before may not be so any more.
+    pub(crate) fn forget_hashes(&mut self, leg: LegId) {
+        self.asks.iter_mut().for_each(|ask| ask.forget(leg));
+    }
+}
+
+impl Mirror {
+    /// Asks whom has not been asked; goes on when all have answered.
+    pub(crate) fn step_hashes(&mut self, slot: u32, window: Window, out: &mut Vec<Action>) {
+        let tells = self.tell_hashes(slot, window);
+        if tells.is_empty() {
+            return self.copy_all(slot, out);
+        }
+        let Some(source) = self.hash_source(slot, window) else { return self.copy_all(slot, out) };
+        let asked = tells.or(LegMask::of(source));
+        let ask = &self.copies.asks[slot as usize];
+        let answered = asked.iter().filter(|leg| ask.has(*leg)).count();
+        if answered == asked.len() && window.sent.is_empty() {
+            return self.compare_hashes(slot, window, tells, out);
+        }
+        for leg in asked.without(window.sent).iter() {
+            let waits = !self.copies.asks[slot as usize].has(leg);
+            if waits && self.legs.get(leg).is_some_and(Leg::is_sendable) {
+                self.copies.windows[slot as usize].sent.insert(leg);
+                self.ask_hashes(slot, leg, window, out);
+            }
+        }
+    }
+
+    /// Targets that can be asked.
+    fn tell_hashes(&self, slot: u32, window: Window) -> LegMask {
+        let hashless = self.legs.mask(|l| l.hashless);
+        self.copies.by_hash(window.targets).without(hashless).without(self.copies.asks[slot as usize].mute)
+    }
+
+    /// The member to compare with.
+    fn hash_source(&mut self, slot: u32, window: Window) -> Option<LegId> {
+        if let Some(source) = self.copies.asks[slot as usize].source {
+            return Some(source);
+        }
+        let behind = self.behind_settled(window.lba, window.blocks);
+        let unable = self.legs.mask(|l| l.hashless).or(self.copies.asks[slot as usize].mute);
+        let source = self.legs.choose_source(false, behind.or(unable))?;
+        self.copies.asks[slot as usize].source = Some(source);
+        Some(source)
+    }
+
+    fn ask_hashes(&mut self, slot: u32, leg: LegId, window: Window, out: &mut Vec<Action>) {
+        let ids = self.book_sent(LegMask::of(leg), Owner::Hash { slot: CopySlot(slot) }, Op::Read, None);
+        let Window { lba, blocks, .. } = window;
+        out.push(Action::HashIo { leg, io: ids.on(leg), lba, blocks });
+    }
+
+    /// Nothing can be compared: the whole window is copied to all.
+    fn copy_all(&mut self, slot: u32, out: &mut Vec<Action>) {
+        let window = &mut self.copies.windows[slot as usize];
+        if !window.sent.is_empty() {
+            return; // Answers that are on their way would be taken for those of writes.
+        }
+        (window.stage, window.part, window.need) = (Stage::Read, (0, window.blocks), window.targets);
+        self.copies.asks[slot as usize].begin();
+        self.step_copy(slot, out);
+    }
+
+    fn compare_hashes(&mut self, slot: u32, window: Window, tells: LegMask, out: &mut Vec<Action>) {
+        let hash_blocks = self.copies.hash_blocks;
+        let hashes = window.blocks.div_ceil(hash_blocks) as usize;
+        let equal = self.copies.asks[slot as usize].compare(hashes, window.targets.without(tells));
+        for (leg, same) in equal {
+            let blocks = |i: usize| {
+                let first = u32::try_from(i).unwrap_or(u32::MAX).saturating_mul(hash_blocks);
+                u64::from(hash_blocks.min(window.blocks.saturating_sub(first)))
+            };
+            let blocks: u64 = same.iter().enumerate().filter(|(_, same)| **same).map(|(i, _)| blocks(i)).sum();
+            self.copies.note_equal(leg, blocks);
+            if blocks > 0 {
+                self.count_unflushed(leg);
+            }
+        }
+        self.copies.windows[slot as usize].part = (0, 0);
+        self.bend_lock(slot);
+        self.next_part(slot, out);
+    }
+
+    /// A leg holds what nobody knows to be durable there: a flush has to cover it.
+    fn count_unflushed(&mut self, leg: LegId) {
+        if let Some(leg) = self.legs.get_mut(leg) {
+            leg.changes += 1;
+        }
+    }
+
+    pub(crate) fn apply_hashes(&mut self, leg: LegId, io: IoId, data: Arc<[u8]>, out: &mut Vec<Action>) {
+        let Some(entry) = self.io.take(io, leg) else { return };
+        self.copies.arrived = Some(data);
+        self.finish_io(leg, entry, Ok(()), out);
+        self.copies.arrived = None;
+    }
+
+    pub(crate) fn hash_io_done(
+        &mut self,
+        CopySlot(slot): CopySlot,
+        id: LegId,
+        result: Result<(), LegError>,
+        out: &mut Vec<Action>,
+    ) {
+        let arrived = self.copies.arrived.take();
+        let hash_blocks = self.copies.hash_blocks.max(1);
+        let Some(window) = self.copies.windows.get_mut(slot as usize) else { return };
+        window.sent.remove(id);
+        if window.stage == Stage::Draining && window.sent.is_empty() {
+            window.stage = Stage::Free;
+        }
+        if window.stage != Stage::Hashing {
+            return;
+        }
+        let bytes = window.blocks.div_ceil(hash_blocks) as usize * HASH_BYTES;
+        let ask = &mut self.copies.asks[slot as usize];
+        let Some(leg) = self.legs.get_mut(id) else { return };
+        match (result, arrived.filter(|data| data.len() == bytes)) {
+            (Ok(()), Some(data)) => {
+                self.copies.healed.hash_bytes += if leg.local { 0 } else { data.len() as u64 };
+                ask.answers.push((id, data));
+            }
+            (Err(LegError::Gone), _) => ask.forget(id),
+            (Err(LegError::Media | LegError::NoSpace), _) => {
+                ask.forget(id);
+                ask.mute.insert(id);
+            }
+            _ => {
+                ask.forget(id);
+                leg.hashless = true;
+            }
+        }
+        self.step_copy(slot, out);
+    }
+
+    /// Rule 10 broken on purpose: hosts may write between the comparison and the copy.
+    fn bend_lock(&mut self, slot: u32) {
+        #[cfg(feature = "planted-bugs")]
+        if self.options.bug == Some(crate::PlantedBug::Rule10CopiedUnlocked)
+            && let Some(key) = self.copies.windows[slot as usize].lock.take()
+        {
+            self.release_lock(key);
+        }
+        let _ = slot;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rebuild::FREE;
+
+    fn hashes(of: &[u8]) -> Arc<[u8]> {
+        of.iter().flat_map(|h| [*h; HASH_BYTES]).collect()
+    }
+
+    fn parts(ask: &Ask, window: &Window, hash_blocks: u32) -> Vec<((u32, u32), LegMask)> {
+        let mut found: Vec<((u32, u32), LegMask)> = Vec::new();
+        while let Some(part) = ask.part(found.last().map_or(0, |((at, len), _)| at + len), window, hash_blocks) {
+            found.push(part);
+        }
+        found
+    }
+
+    #[test]
+    fn parts_are_runs_that_the_same_targets_lack() {
+        let [source, one, two, blind] = [0, 1, 2, 3].map(LegId);
+        let mask = |legs: &[LegId]| legs.iter().fold(LegMask::EMPTY, |m, l| m.or(LegMask::of(*l)));
+        let mut ask = Ask { source: Some(source), ..Ask::default() };
+        ask.answers =
+            vec![(one, hashes(&[1, 9, 9, 4, 5])), (source, hashes(&[1, 2, 3, 4, 5])), (two, hashes(&[1, 2, 9, 9, 9]))];
+        let equal = ask.compare(5, LegMask::EMPTY);
+        let count = |leg: LegId| equal.iter().find(|(l, _)| *l == leg).map(|(_, s)| s.iter().filter(|s| **s).count());
+        assert_eq!((count(one), count(two), count(source)), (Some(3), Some(2), None));
+        // The last hash covers three blocks only.
+        let window = Window { blocks: 35, targets: mask(&[one, two]), ..FREE };
+        let expected = vec![((8, 8), mask(&[one])), ((16, 8), mask(&[one, two])), ((24, 11), mask(&[two]))];
+        assert_eq!(parts(&ask, &window, 8), expected);
+        // One that left needs nothing more.
+        let rest = Window { targets: mask(&[one]), ..window };
+        assert_eq!(parts(&ask, &rest, 8), [((8, 16), mask(&[one]))]);
+        // Who does not tell gets everything.
+        ask.answers = vec![(source, hashes(&[1, 2])), (one, hashes(&[1, 2]))];
+        ask.compare(2, mask(&[blind]));
+        let window = Window { blocks: 2, targets: mask(&[one, blind]), ..FREE };
+        assert_eq!(parts(&ask, &window, 1), [((0, 2), mask(&[blind]))]);
+        // Without a comparison there is no part.
+        ask.begin();
+        assert!(parts(&ask, &window, 1).is_empty());
+    }
+}

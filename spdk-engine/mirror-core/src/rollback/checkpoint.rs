@@ -1,0 +1,199 @@
+//! Advancing checkpoints, so that a rollback leaves evidence (rule 24; see [`crate::rollback`]).
+//!
+//! *Flow.* A checkpoint is the last part of a round (see [`crate::bitmap::write_gate`]), after the flush and before bits are cleared:
+//! ```text
+//! flushed on all ─▶ Writing: the next checkpoint ─▶ Spreading: every superblock lists ─▶ bits clear;
+//!                   is durable on all               the checkpoint as confirmed          Event::Checkpointed
+//! ```
+//! A write is *covered* once a round that began after its completion has ended. A round begins every
+//! `checkpoint_interval_ns` while uncovered writes exist, after a replica has received its first superblock of a session, and
+//! before a close or an expansion. The runner copies the confirmed checkpoints to the membership record at each
+//! `Event::Checkpointed`; no host I/O waits for that. Every membership update carries them as well.
+//!
+//! A join, a snapshot and a revert cannot wait for a round, which needs every replica. They advance the checkpoint without a
+//! flush ([`Mirror::require_checkpoint`]), and their membership update waits only for the replicas that it names.
+//!
+//! *Invariants.*
+//! - A bit is cleared only when the writes to its region are covered. So a replica that is restored to an image which lacks a
+//!   write is either behind a checkpoint that all its peers list, or differs from them only where their bits are set.
+//! - A checkpoint is confirmed by the completion of a durable write only, never by a read, which may come from a cache.
+//! - An idle volume has no timer and writes no checkpoint.
+//!
+//! *When things fail.* A round waits for a lost replica until it is back or has left. A last in-sync replica whose metadata area
+//! fails is skipped; its confirmed checkpoint stays where it was.
+
+use crate::events::{Action, Event, LegId, Nanos};
+use crate::format::{CHECKPOINTS_MAX, Superblock};
+use crate::membership::record::{Config, ReplicaId};
+use crate::mirror::Mirror;
+use crate::mirror::legs::{LegMask, Role};
+use crate::rollback::{Checkpoint, Checkpoints, merge_checkpoints};
+
+/// Progress of the checkpoint of a round. The numbers are the versions of the superblock that the legs must reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Writing(u64),
+    Spreading(u64),
+}
+
+/// The checkpoints of an engine.
+#[derive(Debug)]
+pub(crate) struct Checkpointer {
+    /// The checkpoint that superblocks are written with.
+    pub(crate) current: Checkpoint,
+    /// Includes replicas that have left the in-sync set: their region generations are trusted only by this evidence.
+    pub(crate) confirmed: Checkpoints,
+    /// When to look for uncovered writes.
+    pub(crate) due: Option<Nanos>,
+    /// A round is to begin immediately.
+    pub(crate) wanted: bool,
+    /// The round in progress ends with `Event::Checkpointed`.
+    reports: bool,
+    /// Writes were covered since the last `Event::Checkpointed`.
+    unreported: bool,
+    /// Version of the superblock with the checkpoint that the next join, snapshot or revert has to record.
+    required: u64,
+}
+
+impl Checkpointer {
+    pub(crate) fn new(config: &Config) -> Self {
+        let (current, confirmed) = (Checkpoint { epoch: config.epoch, sequence: 0 }, config.checkpoints.clone());
+        Self { current, confirmed, due: None, wanted: false, reports: false, unreported: false, required: 0 }
+    }
+}
+
+impl Mirror {
+    /// The committed membership record with the checkpoints that are confirmed by now.
+    #[must_use]
+    pub fn record(&self) -> Config {
+        self.with_checkpoints(self.gate.config.clone())
+    }
+
+    /// Gives a record the confirmed checkpoints of its in-sync replicas.
+    pub(crate) fn with_checkpoints(&self, mut record: Config) -> Config {
+        record.checkpoints.clear();
+        merge_checkpoints(&mut record.checkpoints, &self.checkpoints.confirmed, |r| record.in_sync.contains(r));
+        record
+    }
+
+    /// Runs the timer. Called between rounds; returns whether a round has to begin.
+    pub(crate) fn checkpoint_is_due(&mut self, out: &mut Vec<Action>) -> bool {
+        let (Some(wib), state) = (&self.wib, &mut self.checkpoints) else { return false };
+        if state.due.take_if(|due| *due <= self.now).is_some() {
+            state.wanted |= wib.has_uncovered();
+            if !state.wanted && std::mem::take(&mut state.unreported) {
+                out.push(Action::Event(Event::Checkpointed));
+            }
+        }
+        state.wanted
+    }
+
+    /// Writes to active regions take the fast path, which arms no timer, so the timer runs while any region is active.
+    pub(crate) fn arm_checkpoint(&mut self) {
+        if self.checkpoints.unreported || self.wib.as_ref().is_some_and(|wib| wib.live_len() > 0) {
+            self.checkpoints.due.get_or_insert(self.now.saturating_add(self.options.checkpoint_interval_ns));
+        }
+    }
+
+    /// Requests a checkpoint that ends with `Event::Checkpointed`. It need not cover any write.
+    pub(crate) fn request_report(&mut self) {
+        let state = &mut self.checkpoints;
+        *(if self.marks.precedes_checkpoint() { &mut state.reports } else { &mut state.wanted }) = true;
+    }
+
+    /// A round begins: it covers the writes that have completed.
+    pub(crate) fn begin_checkpoint(&mut self) {
+        let state = &mut self.checkpoints;
+        state.reports |= std::mem::take(&mut state.wanted);
+        state.unreported |= self.wib.as_mut().is_some_and(crate::bitmap::Wib::begin_covering);
+    }
+
+    /// Advances the checkpoint of a round that has flushed; `None` when it is confirmed everywhere.
+    pub(crate) fn step_checkpoint(&mut self, phase: Option<Phase>) -> Option<Phase> {
+        let mut phase = phase.unwrap_or_else(|| Phase::Writing(self.advance_checkpoint()));
+        loop {
+            match phase {
+                Phase::Writing(version) if self.have_superblock(self.expected, version) => {
+                    // It advances again, so that an image without the new evidence is itself detected.
+                    phase = Phase::Spreading(self.advance_checkpoint());
+                }
+                Phase::Spreading(version) if self.have_superblock(self.expected, version) => return None,
+                waiting => return Some(waiting),
+            }
+        }
+    }
+
+    /// The checkpoint of a round is confirmed everywhere.
+    pub(crate) fn end_checkpoint(&mut self, out: &mut Vec<Action>) {
+        if let Some(wib) = self.wib.as_mut() {
+            wib.end_covering();
+        }
+        if std::mem::take(&mut self.checkpoints.reports) {
+            self.checkpoints.unreported = false;
+            out.push(Action::Event(Event::Checkpointed));
+        }
+    }
+
+    /// A round was abandoned: the next one takes its place.
+    pub(crate) fn abandon_checkpoint(&mut self) {
+        self.checkpoints.wanted |= std::mem::take(&mut self.checkpoints.reports);
+    }
+
+    /// Requests a round if writes are uncovered, and returns whether none is needed. Only while no write is in flight.
+    pub(crate) fn cover_writes(&mut self) -> bool {
+        let Some(wib) = self.wib.as_ref().filter(|_| self.broken().next().is_none()) else { return true };
+        if self.marks.is_idle() && !self.checkpoints.wanted && wib.has_uncovered() {
+            (self.checkpoints.wanted, self.rescan) = (true, true);
+        }
+        self.marks.is_idle() && !self.checkpoints.wanted
+    }
+
+    /// Returns the version of the superblock that holds the new checkpoint.
+    fn advance_checkpoint(&mut self) -> u64 {
+        self.checkpoints.current.sequence += 1;
+        self.meta.refresh()
+    }
+
+    /// Replicas have changed other than by a host's write. The membership update that records the change must also record a
+    /// checkpoint that no earlier image of them has.
+    pub(crate) fn require_checkpoint(&mut self) {
+        self.checkpoints.required = self.advance_checkpoint();
+    }
+
+    /// Whether the checkpoint of [`Self::require_checkpoint`] is confirmed on these legs.
+    pub(crate) fn have_required_checkpoint(&self, legs: LegMask) -> bool {
+        self.have_superblock(legs, self.checkpoints.required)
+    }
+
+    /// The same for all in-sync replicas.
+    pub(crate) fn members_have_required_checkpoint(&self) -> bool {
+        self.have_required_checkpoint(self.legs.mask(|l| l.role == Role::Member))
+    }
+
+    /// A leg has completed the write of a superblock with this checkpoint.
+    pub(crate) fn confirm_checkpoint(&mut self, id: LegId, checkpoint: Checkpoint) {
+        let Some(leg) = self.legs.get_mut(id) else { return };
+        leg.rolled_back &= leg.changed; // The metadata of a rebuild target is this engine's from now on.
+        let replica = leg.replica.clone();
+        self.learn_checkpoints(&Checkpoints::from([(replica, checkpoint)]), true);
+    }
+
+    /// Takes what the superblock of an in-sync replica lists about replicas outside the in-sync set.
+    pub(crate) fn inherit_checkpoints(&mut self, superblock: &Superblock) {
+        if superblock.record.lineage == self.gate.config.lineage {
+            self.learn_checkpoints(&superblock.record.checkpoints, false);
+        }
+    }
+
+    fn learn_checkpoints(&mut self, from: &Checkpoints, of_members: bool) {
+        let (confirmed, in_sync) = (&mut self.checkpoints.confirmed, &self.gate.config.in_sync);
+        merge_checkpoints(confirmed, from, |replica| of_members || !in_sync.contains(replica));
+        // A superblock has room for a bounded number. A replica that is forgotten is compared in full when it returns.
+        while confirmed.len() > CHECKPOINTS_MAX {
+            let departed = confirmed.iter().filter(|(replica, _)| !in_sync.contains(*replica));
+            let oldest: Option<ReplicaId> = departed.min_by_key(|(_, at)| **at).map(|(replica, _)| replica.clone());
+            let Some(oldest) = oldest else { return };
+            confirmed.remove(&oldest);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Checking a replica that reconnects or returns for a rebuild: it may have been restored to an earlier image (rule 24).
+//!
+//! *An in-sync replica* counts as lost until its superblock has been read over the new session.
+//!
+//! | Its checkpoint | It may leave the in-sync set | Result |
+//! |---|---|---|
+//! | behind the confirmed one | yes | it leaves, and is rebuilt like any replica that has left |
+//! | behind the confirmed one | no | the core stops; the opener decides with this core's evidence |
+//! | not behind | | it is used again; regions with uncovered writes are resynchronized first |
+//!
+//! The last row exists because an image that is newer than the confirmed checkpoint cannot be told from the present. The
+//! resync prefers a source that stayed connected, and the bitmap and the region generations of the replica are compared again.
+//!
+//! *A rebuild target* starts its rebuild over from what its metadata area says, because copies are covered by no checkpoint.
+//!
+//! *Region generations* of a rebuild target are trusted only if it is neither behind the checkpoint that the in-sync replicas
+//! list for it, nor has itself seen a later one confirmed. The second case means that the in-sync replicas may have been
+//! rolled back unnoticed. In both cases, and without an entry, every region is compared, and its pages of checksums are void.
+//!
+//! *When things fail.* A superblock that cannot be read is read again; the replica leaves when its grace window ends.
+
+use crate::events::{Action, DropReason, Event, LegError, LegId, MetaOp, Nanos, StopReason};
+use crate::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
+use crate::io::flushes::may_have_lost_flushed;
+use crate::mirror::Mirror;
+use crate::mirror::legs::{Leg, MetaPart, Role};
+use crate::rollback::{Checkpoint, Checkpoints, Rollback};
+
+/// What a replica's superblock held when it was read.
+#[derive(Debug, Default)]
+pub(crate) struct Found {
+    pub(crate) checkpoint: Checkpoint,
+    /// The entry for the replica itself.
+    own: Option<Checkpoint>,
+    /// The instance that it names (rule 1).
+    pub(crate) instance: String,
+    /// The series of its pages of checksums, or the next one once its metadata is distrusted.
+    pub(crate) page_series: u32,
+}
+
+impl Found {
+    pub(crate) fn of(superblock: Option<&Superblock>) -> Self {
+        let Some(superblock) = superblock else { return Self::default() };
+        let own = superblock.record.checkpoints.get(&superblock.replica).copied();
+        Self {
+            checkpoint: superblock.checkpoint,
+            own,
+            instance: superblock.instance.clone(),
+            page_series: superblock.page_series,
+        }
+    }
+}
+
+/// The event for a leg that is behind its entry in `confirmed`.
+fn detect(leg: &Leg, found: &Found, confirmed: &Checkpoints) -> Option<Action> {
+    let rollback = Rollback::detect(&leg.replica, found.checkpoint, confirmed)?;
+    Some(Action::Event(Event::RolledBack { rollback, rebooted: found.instance != leg.instance }))
+}
+
+impl Mirror {
+    /// The newest superblock in `slots`, if it belongs to the leg's replica.
+    pub(crate) fn own_superblock(&self, id: LegId, slots: &[u8]) -> Option<Superblock> {
+        let replica = &self.legs.get(id)?.replica;
+        newest_superblock(slots).filter(|s| s.volume == self.volume && s.replica == *replica)
+    }
+
+    /// A leg has a new session. Returns true when it must not be used before its superblock has been read.
+    pub(crate) fn begin_verification(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
+        let may_stay = |l: &Leg| matches!(l.eject, None | Some(DropReason::Lost | DropReason::Removed));
+        let counts = |l: &&Leg| l.role != Role::Dropped && self.gate.requires(&l.replica) && may_stay(l);
+        let verifies = self.legs.get(id).filter(counts).is_some_and(|l| l.meta.is_some());
+        if verifies {
+            self.send_meta(id, MetaPart::Verify, MetaOp::Read { block: 0, blocks: SUPERBLOCK_SLOTS as u32 }, out);
+        }
+        verifies
+    }
+
+    /// Repeats the reads that have failed.
+    pub(crate) fn retry_verifications(&mut self, out: &mut Vec<Action>) {
+        let now = self.now;
+        for id in self.legs.mask(|l| l.verify_at.is_some_and(|at| at <= now)).iter() {
+            if let Some(leg) = self.legs.get_mut(id) {
+                leg.verify_at = None;
+            }
+            self.begin_verification(id, out);
+        }
+    }
+
+    /// When the next of them is due.
+    pub(crate) fn verification_deadline(&self) -> Option<Nanos> {
+        self.legs.iter().filter_map(|l| l.verify_at).min()
+    }
+
+    /// The read of [`Self::begin_verification`] has ended.
+    pub(crate) fn verification_done(&mut self, id: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
+        let slots = self.meta.take_read();
+        let retry_at = self.now.saturating_add(self.options.swap_retry_ns.max(1));
+        let found = match (result, slots, self.legs.get_mut(id)) {
+            (Err(LegError::Gone), ..) | (.., None) => return,
+            (Ok(()), Some(slots), _) => Found::of(self.own_superblock(id, &slots).as_ref()),
+            (.., Some(leg)) => return leg.verify_at = Some(retry_at),
+        };
+        let Some(leg) = self.legs.get(id) else { return };
+        if leg.rolled_back && leg.changed {
+            // Its checkpoint does not advance while it is repaired, so nothing shows whether it kept what it has received.
+            return self.stop(StopReason::RolledBack { leg: id }, out);
+        }
+        match detect(leg, &found, &self.checkpoints.confirmed) {
+            Some(event) if !injected!(self.options, Rule24ReconnectUnchecked) => self.reject(id, event, out),
+            _ => {
+                if self.resume_leg(id, out) {
+                    self.resync_uncovered(id, out);
+                    self.announce_back(id, out);
+                }
+            }
+        }
+    }
+
+    /// Checks an in-sync replica against the record once more: its session may be newer than the opener's read. Returns
+    /// false when it was rolled back.
+    pub(crate) fn verify_member(&mut self, id: LegId, found: &Found, out: &mut Vec<Action>) -> bool {
+        let leg = self.legs.get(id).filter(|l| l.role == Role::Member && !l.rolled_back && !l.is_failed());
+        let Some(event) = leg.and_then(|leg| detect(leg, found, &self.gate.config.checkpoints)) else { return true };
+        self.reject(id, event, out);
+        false
+    }
+
+    /// An in-sync replica was rolled back.
+    fn reject(&mut self, id: LegId, event: Action, out: &mut Vec<Action>) {
+        out.push(event);
+        let others = |l: &Leg| l.id != id && l.role == Role::Member && l.eject.is_none() && !l.unequal;
+        let Some(leg) = self.legs.get(id) else { return };
+        let may_leave = self.leave_is_asked(id) || (self.legs.iter().any(others) && self.has_room_to_leave(leg));
+        if !may_leave {
+            return self.stop(StopReason::RolledBack { leg: id }, out);
+        }
+        if let Some(leg) = self.legs.get_mut(id) {
+            leg.eject = Some(DropReason::RolledBack);
+        }
+        self.update_expected();
+    }
+
+    /// The replica may lack everything that was written to it after its confirmed checkpoint.
+    fn resync_uncovered(&mut self, id: LegId, out: &mut Vec<Action>) {
+        if let Some(meta) = self.meta_of(id) {
+            meta.forget();
+        }
+        self.meta.carried = false;
+        self.give_up_round();
+        self.interrupt_snapshot(out);
+        self.interrupt_revert(out);
+        let was_equal = self.inherited_left() == 0;
+        let has_peers = self.expected.len() > 1 && !injected!(self.options, Rule24ReconnectWithoutResync);
+        if !has_peers || !self.wib.as_mut().is_some_and(crate::bitmap::Wib::inherit_uncovered) {
+            return;
+        }
+        self.opened_single = false;
+        self.regions.delays_close |= was_equal;
+        self.regions.reconnected.insert(id);
+        // The checksums of these regions are unknown now, and a new generation voids those on the disks.
+        self.advance_stamps();
+    }
+
+    /// Whether the region generations of a rebuild target say what it holds. Reports a rollback.
+    pub(crate) fn trusts_generations(&self, id: LegId, out: &mut Vec<Action>) -> bool {
+        let Some((leg, meta)) = self.legs.get(id).and_then(|l| Some((l, l.meta.as_deref()?))) else { return false };
+        let (found, confirmed) = (&meta.found, &self.checkpoints.confirmed);
+        if injected!(self.options, Rule24GenerationsTrusted) {
+            return true;
+        }
+        if leg.rolled_back {
+            return false; // The opener has reported it.
+        }
+        if may_have_lost_flushed(&found.instance, &leg.instance) {
+            return false;
+        }
+        if let Some(event) = detect(leg, found, confirmed) {
+            out.push(event);
+            return false;
+        }
+        confirmed.get(&leg.replica).is_some_and(|known| found.own <= Some(*known))
+    }
+}
