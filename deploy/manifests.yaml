@@ -371,7 +371,7 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - agent
-            - --keep
+            - --supervise
             - --node=$(NODE_NAME)
             - --address=$(HOST_IP):7450
             - --data-port=4420

@@ -21,7 +21,7 @@ use crate::objects::{Objects, Patience};
 /// Label: the node that is asked.
 pub const NODE: &str = "addax.io/csi-freeze-node";
 const REQUEST: &str = "addax.io/csi-freeze";
-const ANSWER: &str = "addax.io/csi-freeze-answer";
+const ANSWER: &str = "addax.io/csi-freeze-response";
 
 /// The longest time that a file system is frozen.
 pub const LIMIT: Duration = Duration::from_secs(30);

@@ -14,7 +14,7 @@ pub const RETIRED: &str = "addax.io/csi-retired";
 /// Annotation of a Volume: the UUID of what is being made on it. Nobody was given the volume since.
 pub const FORMATTING: &str = "addax.io/csi-formatting";
 /// Annotation of a VolumeAttachment: on what terms each node has the volume, as JSON.
-pub const TERMS: &str = "addax.io/csi-terms";
+pub const TERMS: &str = "addax.io/csi-publish-options";
 /// Label of a Snapshot of the driver: what it is for.
 pub const PURPOSE: &str = "addax.io/csi-purpose";
 /// Label of a Snapshot: the group that it is of, or the clone that it is for.

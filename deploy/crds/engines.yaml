@@ -56,7 +56,7 @@ spec:
                 - running
                 - stopped
                 type: string
-              encryptedLegs:
+              encryptReplicaTraffic:
                 description: "Whether it reaches the replicas of other nodes by TLS: what the setting said when the volume was attached."
                 type: boolean
               frontend:
@@ -207,7 +207,7 @@ spec:
             description: What the engine is.
             nullable: true
             properties:
-              accessProblem:
+              accessError:
                 description: Why a host is not let in, or not on the terms that are wanted.
                 type: string
               allowedHosts:
@@ -323,7 +323,7 @@ spec:
               path:
                 description: Where a frontend that is for the node itself is.
                 type: string
-              recordOld:
+              staleRecord:
                 description: It could not open the volume, since a copy knows more than the record.
                 type: boolean
               replicaModes:

@@ -109,7 +109,7 @@ spec:
               dataPlane:
                 description: Name and version of the data plane.
                 type: string
-              engineInstance:
+              engineIncarnation:
                 description: >-
                   Identity of the running data-plane process; another one means that it was
                   started again.

@@ -137,7 +137,7 @@ spec:
                     default: ""
                     description: UUID of its head; empty if the volume was never reverted.
                     type: string
-                  headOf:
+                  headParent:
                     default: ""
                     description: UUID of the snapshot at which that head began.
                     type: string

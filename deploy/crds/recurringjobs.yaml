@@ -41,10 +41,10 @@ spec:
     - jsonPath: .status.conditions[?(@.type=="Scheduled")].status
       name: Scheduled
       type: string
-    - jsonPath: .status.runAt
+    - jsonPath: .status.lastScheduleTime
       name: Last Run
       type: date
-    - jsonPath: .status.nextAt
+    - jsonPath: .status.nextScheduleTime
       name: Next Run
       type: string
     - jsonPath: .metadata.creationTimestamp
@@ -95,7 +95,7 @@ spec:
                 type: integer
               runNow:
                 description: |-
-                  Asks for a run beside the schedule: any text that was not here before. `status.ranNow` has it once the run has
+                  Asks for a run beside the schedule: any text that was not here before. `status.lastRunNow` has it once the run has
                   begun.
                 maxLength: 64
                 type: string
@@ -169,7 +169,7 @@ spec:
             description: How far the job is.
             nullable: true
             properties:
-              begunAt:
+              lastStartTime:
                 description: When the latest run began.
                 format: date-time
                 nullable: true
@@ -214,12 +214,12 @@ spec:
               following:
                 description: The schedule that is followed, with its time zone; absent when none is.
                 type: string
-              handledUntil:
+              processedUntil:
                 description: What was due until then has been begun, or left out.
                 format: date-time
                 nullable: true
                 type: string
-              nextAt:
+              nextScheduleTime:
                 description: When the next run is due.
                 format: date-time
                 nullable: true
@@ -227,7 +227,7 @@ spec:
               ownerID:
                 description: The node whose manager acts on this object.
                 type: string
-              ranNow:
+              lastRunNow:
                 description: The latest `spec.runNow` for which a run has begun.
                 maxLength: 64
                 type: string
@@ -237,7 +237,7 @@ spec:
                 maximum: 2000000000.0
                 minimum: 0.0
                 type: integer
-              runAt:
+              lastScheduleTime:
                 description: When the latest run was due.
                 format: date-time
                 nullable: true
@@ -277,10 +277,10 @@ spec:
     - jsonPath: .status.conditions[?(@.type=="Scheduled")].status
       name: Scheduled
       type: string
-    - jsonPath: .status.runAt
+    - jsonPath: .status.lastScheduleTime
       name: Last Run
       type: date
-    - jsonPath: .status.nextAt
+    - jsonPath: .status.nextScheduleTime
       name: Next Run
       type: string
     - jsonPath: .metadata.creationTimestamp
@@ -335,7 +335,7 @@ spec:
                 type: object
               runNow:
                 description: |-
-                  Asks for a run beside the schedule: any text that was not here before. `status.ranNow` has it once the run has
+                  Asks for a run beside the schedule: any text that was not here before. `status.lastRunNow` has it once the run has
                   begun.
                 maxLength: 64
                 type: string
@@ -406,7 +406,7 @@ spec:
             description: How far the job is.
             nullable: true
             properties:
-              begunAt:
+              lastStartTime:
                 description: When the latest run began.
                 format: date-time
                 nullable: true
@@ -451,12 +451,12 @@ spec:
               following:
                 description: The schedule that is followed, with its time zone; absent when none is.
                 type: string
-              handledUntil:
+              processedUntil:
                 description: What was due until then has been begun, or left out.
                 format: date-time
                 nullable: true
                 type: string
-              nextAt:
+              nextScheduleTime:
                 description: When the next run is due.
                 format: date-time
                 nullable: true
@@ -464,7 +464,7 @@ spec:
               ownerID:
                 description: The node whose manager acts on this object.
                 type: string
-              ranNow:
+              lastRunNow:
                 description: The latest `spec.runNow` for which a run has begun.
                 maxLength: 64
                 type: string
@@ -474,7 +474,7 @@ spec:
                 maximum: 2000000000.0
                 minimum: 0.0
                 type: integer
-              runAt:
+              lastScheduleTime:
                 description: When the latest run was due.
                 format: date-time
                 nullable: true

@@ -52,14 +52,14 @@ spec:
                   Confirms that the deletion of this replica may lose snapshots that no other replica holds. `addax node rm` and
                   `addax disk remove --force` set it after asking.
                 type: boolean
-              copyOf:
+              fullCloneOf:
                 description: >-
                   UUID of the snapshot that its data begins as, copied from replicas that have
                   it; then it rests on none. Empty for any other.
                 maxLength: 36
                 type: string
                 x-kubernetes-validations:
-                - message: copyOf cannot change
+                - message: fullCloneOf cannot change
                   rule: self == oldSelf
               desireState:
                 default: stopped

@@ -128,11 +128,11 @@ spec:
             self.spec.value == '' || (self.spec.value.matches('^[0-9]{1,9}$') &&
             int(self.spec.value) >= 0 && int(self.spec.value) <= 3600)
         - message: >-
-            node-drain-policy must be one of block-if-last-copy, evict-last-copy,
+            node-drain-policy must be one of block-if-last-replica, evict-last-replica,
             evict-all, always-allow, or empty for the default
           rule: >-
             self.metadata.name != 'node-drain-policy' || !has(self.spec.value) ||
-            self.spec.value == '' || self.spec.value in ['block-if-last-copy', 'evict-last-copy',
+            self.spec.value == '' || self.spec.value in ['block-if-last-replica', 'evict-last-replica',
             'evict-all', 'always-allow']
         - message: >-
             node-drain-timeout-seconds must be a whole number from 1 to 604800, or empty

@@ -162,7 +162,7 @@ spec:
                   before.
                 maxLength: 63
                 type: string
-              headOf:
+              headParent:
                 description: UUID of the snapshot that this head began as.
                 maxLength: 63
                 type: string

@@ -528,7 +528,7 @@ spec:
                     maximum: 9007199254740991.0
                     minimum: 1.0
                     type: integer
-                  engineInstance:
+                  engineIncarnation:
                     default: ""
                     description: The engine instance that raised the epoch; empty before the first.
                     maxLength: 64
@@ -582,7 +582,7 @@ spec:
                           of another head is not this volume.
                         maxLength: 63
                         type: string
-                      headOf:
+                      headParent:
                         description: UUID of the snapshot that the volume was reverted to last.
                         maxLength: 63
                         type: string
@@ -623,8 +623,8 @@ spec:
                   rule: self.configNumber >= oldSelf.configNumber
                 - message: the recorded size never falls
                   rule: self.size >= oldSelf.size
-                - message: engineInstance changes only with a higher epoch
-                  rule: self.engineInstance == oldSelf.engineInstance || self.epoch > oldSelf.epoch
+                - message: engineIncarnation changes only with a higher epoch
+                  rule: self.engineIncarnation == oldSelf.engineIncarnation || self.epoch > oldSelf.epoch
                 - message: a change of inSync or rebuilding must raise configNumber
                   rule: >-
                     (self.inSync == oldSelf.inSync && self.rebuilding == oldSelf.rebuilding) ||
@@ -685,7 +685,7 @@ spec:
                   type: object
                 maxItems: 40
                 type: array
-              earlierReverts:
+              previousReverts:
                 description: |-
                   The IDs of up to 100 earlier revert requests. A request that reuses one is refused, so that applying an old manifest does
                   not repeat a revert.
@@ -774,7 +774,7 @@ spec:
                     description: The latest time that all of the volume was compared.
                     nullable: true
                     properties:
-                      beganAt:
+                      startedAt:
                         description: When it was begun or refused.
                         format: date-time
                         nullable: true
@@ -915,7 +915,7 @@ spec:
                   type: object
                 maxItems: 8
                 type: array
-              recordInDoubt:
+              staleRecord:
                 description: "An engine has found that a copy knows more than the record: that is an old one. A recovery ends the doubt."
                 type: boolean
               recoveries:
@@ -1172,7 +1172,7 @@ spec:
                     maximum: 1000000.0
                     minimum: 0.0
                     type: integer
-                  beganAt:
+                  startedAt:
                     description: When it was begun or refused.
                     format: date-time
                     nullable: true

@@ -75,9 +75,9 @@ impl Hub {
     /// Tells that a disk, a replica or an engine went.
     pub fn remove(&self, key: Key) {
         let object = match &key {
-            Key::Replica(name) => Object::ReplicaGone(name.clone()),
-            Key::Engine(volume) => Object::EngineGone(volume.clone()),
-            Key::Disk(name) => Object::DiskGone(name.clone()),
+            Key::Replica(name) => Object::ReplicaRemoved(name.clone()),
+            Key::Engine(volume) => Object::EngineRemoved(volume.clone()),
+            Key::Disk(name) => Object::DiskRemoved(name.clone()),
             Key::Info => return,
         };
         self.change(key, object, true);
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     fn replica(name: &str, epoch: u64) -> Object {
-        Object::Replica(pb::Replica { name: name.to_owned(), promoted_epoch: epoch, ..Default::default() })
+        Object::Replica(pb::Replica { name: name.to_owned(), activated_epoch: epoch, ..Default::default() })
     }
 
     fn key(name: &str) -> Key {
@@ -208,7 +208,7 @@ mod tests {
         assert_eq!(changes, [replica("a", 1), replica("b", 3)]);
         hub.remove(key("a"));
         hub.remove(key("never"));
-        assert_eq!(hub.after(seen).unwrap().0, [Object::ReplicaGone("a".to_owned())]);
+        assert_eq!(hub.after(seen).unwrap().0, [Object::ReplicaRemoved("a".to_owned())]);
         assert_eq!(hub.all().0, [replica("b", 3)]);
         assert!(hub.replica("a").is_none() && hub.replica("b").is_some());
     }

@@ -351,11 +351,11 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::
         node: node.to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         data_plane: plane.map(|plane| plane.version.clone()).unwrap_or_default(),
-        data_plane_instance: plane.map(|plane| plane.instance.clone()).unwrap_or_default(),
+        data_plane_incarnation: plane.map(|plane| plane.instance.clone()).unwrap_or_default(),
         data_plane_restarts: status.restarts,
         has_mirror: plane.is_some_and(|plane| plane.has_mirror()),
         rebuild_limit,
-        program: status.program.clone(),
+        image_state: status.program.clone(),
         images: images.to_vec(),
     }
 }

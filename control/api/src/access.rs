@@ -81,7 +81,7 @@ pub struct Qos {
 /// On what terms the hosts of an engine are served. They can change while it serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Terms {
+pub struct AccessPolicy {
     /// By the NQN of a host, the name of the Secret whose keys it has to show.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]

@@ -61,8 +61,8 @@ pub struct SnapshotDescription {
     #[serde(skip_serializing_if = "is_default")]
     pub head: String,
     /// `status.headOf`.
-    #[serde(skip_serializing_if = "is_default")]
-    pub head_of: String,
+    #[serde(rename = "headOf", skip_serializing_if = "is_default")]
+    pub head_parent: String,
     /// `status.size`, in bytes.
     pub size: i64,
 }

@@ -6,7 +6,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Frontend, Terms};
+use crate::access::{AccessPolicy, Frontend};
 use crate::condition::Condition;
 use crate::types::{Address, DesiredState, InstanceState, ReplicaAddress, is_default};
 use crate::volume::{Consistency, ConsistencyReason};
@@ -71,7 +71,7 @@ pub struct EngineSpec {
 
     /// On what terms they are served.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub terms: Terms,
+    pub access_policy: AccessPolicy,
 
     /// How they reach it: what the volume said when it was attached.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -95,7 +95,7 @@ pub struct EngineSpec {
 
     /// Whether it reaches the replicas of other nodes by TLS: what the setting said when the volume was attached.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub encrypted_legs: bool,
+    pub encrypt_replica_traffic: bool,
 
     /// Whether it has a process of its own.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -154,7 +154,7 @@ pub struct EngineStatus {
 
     /// Why a host is not let in, or not on the terms that are wanted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub access_problem: String,
+    pub access_error: String,
 
     /// Where a frontend that is for the node itself is.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -162,7 +162,7 @@ pub struct EngineStatus {
 
     /// It could not open the volume, since a copy knows more than the record.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub record_old: bool,
+    pub stale_record: bool,
 
     /// The replicas that this engine has found rolled back, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

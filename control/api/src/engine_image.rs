@@ -36,7 +36,7 @@ pub struct EngineImageSpec {
     /// Where nodes find the program, until they have their copy. It runs with the agents' rights.
     #[schemars(length(max = 4096))]
     #[x_kube(validation = Rule::new("self.matches('^/(.*/)?addax-engine[^/]*$')").message("program must be the absolute path of a file whose name begins with addax-engine"))]
-    pub program: String,
+    pub binary: String,
     /// SHA-256 of the program, in lower-case hexadecimal.
     #[schemars(length(max = 64), regex(pattern = r"^[0-9a-f]{64}$"))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("sha256 cannot change: another program is another image"))]

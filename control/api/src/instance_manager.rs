@@ -61,7 +61,7 @@ pub struct InstanceManagerStatus {
 
     /// Identity of the running data-plane process; another one means that it was started again.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub engine_instance: String,
+    pub engine_incarnation: String,
 
     /// Name and version of the data plane.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -70,6 +70,9 @@ pub struct InstanceManagerStatus {
     /// The last EngineImage that has stayed up as the data plane; empty for the program that was installed with the agent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image: String,
+    /// The EngineImage that the agent was last asked to run; empty for the installed binary.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub desired_image: String,
     /// The EngineImages that the node has, or cannot get.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<String, ImageStatus>,

@@ -40,7 +40,7 @@ pub enum VerifyPhase {
     /// All of the volume was compared. What could not be repaired is counted.
     Verified,
     /// It cannot be done.
-    Refused,
+    Rejected,
 }
 
 impl VerifyPhase {
@@ -49,7 +49,7 @@ impl VerifyPhase {
         match self {
             Self::Verifying => "verifying",
             Self::Verified => "verified",
-            Self::Refused => "refused",
+            Self::Rejected => "rejected",
         }
     }
 }
@@ -97,7 +97,7 @@ pub struct VerifyStatus {
 
     /// When it was begun or refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub began_at: Option<Time>,
+    pub started_at: Option<Time>,
 
     /// When it was over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -119,7 +119,7 @@ impl VerifyStatus {
 /// What came of a damaged place.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub enum DamageOutcome {
+pub enum CorruptionOutcome {
     /// It was written anew with what another copy holds.
     Repaired,
     /// No copy holds what was written there.
@@ -132,7 +132,7 @@ pub enum DamageOutcome {
 /// A place where a copy held something else than was written.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Damage {
+pub struct Corruption {
     /// The copy.
     #[schemars(length(min = 1, max = 63))]
     pub replica: String,
@@ -146,7 +146,7 @@ pub struct Damage {
     pub length: i64,
 
     /// What came of it.
-    pub outcome: DamageOutcome,
+    pub outcome: CorruptionOutcome,
 }
 
 /// What is known of a volume's integrity.
@@ -169,5 +169,5 @@ pub struct IntegrityStatus {
     /// Places that were damaged, found by reads or by verifying, the newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
-    pub damage: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
 }

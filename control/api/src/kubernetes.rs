@@ -42,7 +42,7 @@ pub struct KubernetesNode {
     pub zone: String,
     /// Whether it was there and has been deleted.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub gone: bool,
+    pub deleted: bool,
 }
 
 /// Who uses a volume in Kubernetes.
@@ -54,7 +54,7 @@ pub struct Workload {
     pub persistent_volume: String,
     /// The PersistentVolumeClaim, as `namespace/name`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub claim: String,
+    pub persistent_volume_claim: String,
     /// The pods that use the claim on the node where the volume is attached.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
@@ -67,9 +67,9 @@ pub struct Workload {
 pub enum DrainPolicy {
     /// That every volume with a copy there can do without it.
     #[default]
-    BlockIfLastCopy,
+    BlockIfLastReplica,
     /// The same, and the copies of volumes that want only one are moved away.
-    EvictLastCopy,
+    EvictLastReplica,
     /// That all its copies were moved away.
     EvictAll,
     /// Nothing at all.
@@ -78,7 +78,7 @@ pub enum DrainPolicy {
 
 impl DrainPolicy {
     /// The words that the API uses.
-    pub const WORDS: &[&str] = &["block-if-last-copy", "evict-last-copy", "evict-all", "always-allow"];
+    pub const WORDS: &[&str] = &["block-if-last-replica", "evict-last-replica", "evict-all", "always-allow"];
 }
 
 /// Which pods with volumes are deleted by force when their node is lost.

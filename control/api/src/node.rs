@@ -8,49 +8,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::{self, Condition, ConditionStatus};
 use crate::kubernetes::KubernetesNode;
+use crate::reason::DiskReason;
 use crate::types::is_default;
 
 /// Condition: whether the node's manager and agent are alive.
 pub const CONDITION_READY: &str = "Ready";
-/// Reason of a node that is not ready: its lease has expired.
-pub const NODE_MANAGER_DOWN: &str = "ManagerDown";
 /// Condition of a cordoned node: whether its drain may go on, or what that waits for.
 pub const CONDITION_DRAINABLE: &str = "Drainable";
 /// Bytes of a block that a disk needs to hold copies.
 pub const BLOCK_SIZE: u32 = 4096;
 /// Condition: whether new copies may be placed (on a node, or on a disk).
 pub const CONDITION_SCHEDULABLE: &str = "Schedulable";
-/// Reason of a disk that is not ready: its agent is being told to forget it, or another device of its name.
-pub const DISK_REMOVING: &str = "Removing";
-/// Reason of a disk that is not ready: its lvstore was found, and is used once it stands in the status.
-pub const DISK_FOUND: &str = "Found";
-/// Reason of a disk that is not ready: another node has it, or another device of the same one has its lvstore.
-pub const DISK_DUPLICATE: &str = "DuplicateDisk";
-/// Reason of a disk that is not ready: `released` is set, and its node no longer uses it.
-pub const DISK_RELEASED: &str = "Released";
-/// Reason of a disk that is not ready: its path is gone. The disk is still open, and its replicas serve as rebuild sources.
-pub const DISK_UNLINKED: &str = "DeviceUnlinked";
-/// Reason of a disk that is not ready: its path leads to another device. The disk is still open, as with [`DISK_UNLINKED`].
-pub const DISK_REPLACED: &str = "DeviceReplaced";
-/// Reason of a disk that is not ready: its device or file system has become read-only. The disk is still open.
-pub const DISK_READ_ONLY: &str = "DeviceReadOnly";
-/// Reason of a disk that is not ready: its device fails or does not complete I/O. The disk stays open while part of it is readable.
-pub const DISK_FAILED: &str = "DeviceFailed";
-/// Reason of a disk that is not ready: its device was truncated or overwritten while in use. The disk is closed.
-pub const DISK_OVERWRITTEN: &str = "DeviceOverwritten";
 /// Condition of a disk, present only while it is true: the device is larger than the lvstore, and the lvstore cannot grow.
-pub const CONDITION_GROWTH_BLOCKED: &str = "GrowthBlocked";
-/// Reason of a disk that is not ready: its agent has not reported it.
-pub const DISK_NO_INFO: &str = "NoDiskInfo";
+pub const CONDITION_EXPANSION_BLOCKED: &str = "ExpansionBlocked";
 /// Reasons of a disk that is not ready which clear without an operator's action.
-const TRANSIENT_DISK_REASONS: [&str; 7] =
-    [DISK_NO_INFO, "Starting", "Formatting", "DataPlaneDown", "DataPlaneFailed", DISK_FOUND, DISK_REMOVING];
+const TRANSIENT_DISK_REASONS: [DiskReason; 7] = [
+    DiskReason::NoDiskInfo,
+    DiskReason::Starting,
+    DiskReason::Formatting,
+    DiskReason::DataPlaneDown,
+    DiskReason::DataPlaneFailed,
+    DiskReason::LvstoreFound,
+    DiskReason::Removing,
+];
 /// Condition of a disk: whether the disk, or the file system under it, is nearly full.
 pub const CONDITION_LOW_SPACE: &str = "LowSpace";
+/// Condition of a disk, present only while it is true: the agent rejected the last change of the spec and keeps the previous one.
+pub const CONDITION_CHANGE_REJECTED: &str = "ChangeRejected";
+/// Condition of a disk, present only while it is true: `released` is set, but an attached volume has its last in-sync replica there.
+pub const CONDITION_RELEASE_BLOCKED: &str = "ReleaseBlocked";
 
 /// Whether a disk with this `Ready` condition is not ready, and is expected to become ready without an operator's action.
 pub fn is_transient(ready: &Condition) -> bool {
-    ready.status != ConditionStatus::True && TRANSIENT_DISK_REASONS.contains(&ready.reason.as_str())
+    ready.status != ConditionStatus::True && TRANSIENT_DISK_REASONS.iter().any(|reason| ready.reason == *reason)
 }
 
 /// Bytes that replicas and snapshots may reserve on a disk of `capacity` bytes, of which `excluded` bytes are set aside for
@@ -344,7 +334,7 @@ pub struct DiskStatus {
 
     /// Path or remote namespace at which the node's agent looks for the disk. It differs from the spec until a change is accepted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub place: String,
+    pub location: String,
 
     /// UUID of the lvstore that was found at that place, while the disk is not ready.
     #[serde(default, rename = "foundUUID", skip_serializing_if = "String::is_empty")]

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::condition::Condition;
 
 /// Condition: why the data stays.
-pub const CONDITION_KEPT: &str = "Kept";
+pub const CONDITION_RETAINED: &str = "Retained";
 
 /// Where the data is, and what is to become of it.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -29,7 +29,7 @@ pub const CONDITION_KEPT: &str = "Kept";
     printcolumn(name = "Volume", type_ = "string", json_path = ".spec.volumeName"),
     printcolumn(name = "Node", type_ = "string", json_path = ".spec.nodeID"),
     printcolumn(name = "Disk", type_ = "string", json_path = ".spec.diskID"),
-    printcolumn(name = "Kept", type_ = "string", json_path = ".status.conditions[?(@.type=='Kept')].reason"),
+    printcolumn(name = "Retained", type_ = "string", json_path = ".status.conditions[?(@.type=='Retained')].reason"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[serde(rename_all = "camelCase")]
@@ -91,7 +91,7 @@ pub struct ReplicaLabel {
     /// UUID of its head; empty if the volume was never reverted.
     pub head: String,
     /// UUID of the snapshot at which that head began.
-    pub head_of: String,
+    pub head_parent: String,
     /// Description of the volume and of the replica's snapshots, as JSON.
     pub description: String,
 }

@@ -83,13 +83,13 @@ pub enum RecoveryOutcome {
     /// It was carried out.
     Done,
     /// It was not, and will not be.
-    Refused,
+    Rejected,
 }
 
 /// The account of one request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct RecoveryAccount {
+pub struct RecoveryHistoryEntry {
     /// The request's name.
     #[schemars(length(min = 1, max = 64))]
     pub id: String,
@@ -122,11 +122,11 @@ pub struct RecoveryAccount {
     /// The copies that were set aside, or that were purged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 40), inner(length(min = 1, max = 63)))]
-    pub discarded: Vec<String>,
+    pub quarantined: Vec<String>,
 
     /// Whether an event has told of it.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub told: bool,
+    pub event_emitted: bool,
 }
 
 /// A record in an account.
@@ -166,7 +166,7 @@ impl From<&VolumeConfig> for RecordSummary {
 /// A copy that was set aside: it is neither used nor removed until an operator purges it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct DiscardedReplica {
+pub struct QuarantinedReplica {
     /// The copy.
     #[schemars(length(min = 1, max = 63))]
     pub replica: String,
@@ -181,14 +181,14 @@ pub struct DiscardedReplica {
 }
 
 /// Appends an account; of more than [`RECOVERIES_MAX`] the oldest go.
-pub fn append(accounts: &mut Vec<RecoveryAccount>, account: RecoveryAccount) {
+pub fn append(accounts: &mut Vec<RecoveryHistoryEntry>, account: RecoveryHistoryEntry) {
     accounts.push(account);
     let surplus = accounts.len().saturating_sub(RECOVERIES_MAX);
     accounts.drain(..surplus);
 }
 
 /// The account of a request.
-pub fn find<'a>(accounts: &'a [RecoveryAccount], id: &str) -> Option<&'a RecoveryAccount> {
+pub fn find<'a>(accounts: &'a [RecoveryHistoryEntry], id: &str) -> Option<&'a RecoveryHistoryEntry> {
     accounts.iter().find(|account| account.id == id)
 }
 
@@ -197,8 +197,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn account(id: usize) -> RecoveryAccount {
-        RecoveryAccount {
+    fn account(id: usize) -> RecoveryHistoryEntry {
+        RecoveryHistoryEntry {
             id: id.to_string(),
             action: RecoveryAction::Recover,
             outcome: RecoveryOutcome::Done,
@@ -207,8 +207,8 @@ mod tests {
             at: Time(jiff::Timestamp::UNIX_EPOCH),
             from: None,
             to: None,
-            discarded: Vec::new(),
-            told: false,
+            quarantined: Vec::new(),
+            event_emitted: false,
         }
     }
 

@@ -51,8 +51,8 @@ pub const CONDITION_SCHEDULED: &str = "Scheduled";
     printcolumn(name = "Time Zone", type_ = "string", json_path = ".spec.timeZone"),
     printcolumn(name = "Groups", type_ = "string", json_path = ".spec.groups"),
     printcolumn(name = "Scheduled", type_ = "string", json_path = ".status.conditions[?(@.type==\"Scheduled\")].status"),
-    printcolumn(name = "Last Run", type_ = "date", json_path = ".status.runAt"),
-    printcolumn(name = "Next Run", type_ = "string", json_path = ".status.nextAt"),
+    printcolumn(name = "Last Run", type_ = "date", json_path = ".status.lastScheduleTime"),
+    printcolumn(name = "Next Run", type_ = "string", json_path = ".status.nextScheduleTime"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[x_kube(
@@ -185,15 +185,15 @@ pub struct RecurringJobStatus {
 
     /// The schedule that is followed, with its time zone; absent when none is.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub following: String,
+    pub active_schedule: String,
 
     /// What was due until then has been begun, or left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub handled_until: Option<Time>,
+    pub processed_until: Option<Time>,
 
     /// When the next run is due.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub next_at: Option<Time>,
+    pub next_schedule_time: Option<Time>,
 
     /// Number of the latest run; 0 before the first.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -202,16 +202,16 @@ pub struct RecurringJobStatus {
 
     /// When the latest run was due.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub run_at: Option<Time>,
+    pub last_schedule_time: Option<Time>,
 
     /// When the latest run began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub begun_at: Option<Time>,
+    pub last_start_time: Option<Time>,
 
     /// The latest `spec.runNow` for which a run has begun.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 64))]
-    pub ran_now: String,
+    pub last_run_now: String,
 
     /// Facts about the job.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -71,7 +71,7 @@ pub struct ReplicaSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 36))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("copyOf cannot change"))]
-    pub copy_of: String,
+    pub full_clone_of: String,
 
     /// The unmanaged lvol of its disk that became its data; see `spec.adoption.lvol` of the Volume.
     #[serde(default, skip_serializing_if = "String::is_empty")]

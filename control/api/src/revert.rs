@@ -41,7 +41,7 @@ pub enum RevertPhase {
     /// The volume holds what the snapshot held, and was opened so.
     Reverted,
     /// It was not begun, and will not be.
-    Refused,
+    Rejected,
     /// It was begun and did not succeed; the volume is as it was.
     Failed,
 }
@@ -52,7 +52,7 @@ impl RevertPhase {
         match self {
             Self::Reverting => "reverting",
             Self::Reverted => "reverted",
-            Self::Refused => "refused",
+            Self::Rejected => "rejected",
             Self::Failed => "failed",
         }
     }
@@ -107,7 +107,7 @@ pub struct RevertStatus {
 
     /// When it was begun or refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub began_at: Option<Time>,
+    pub started_at: Option<Time>,
 
     /// When it was over.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -27,7 +27,12 @@ use crate::placement::{AutoBalance, Isolation};
     derive = "PartialEq",
     doc = "A value that holds for the whole cluster. The object's name is the setting's name.",
     printcolumn(name = "Value", type_ = "string", json_path = ".status.value", description = "the one that holds"),
-    printcolumn(name = "Chosen", type_ = "string", json_path = ".spec.value", description = "empty for the default"),
+    printcolumn(
+        name = "Requested",
+        type_ = "string",
+        json_path = ".spec.value",
+        description = "empty for the default"
+    ),
     printcolumn(name = "Applied", type_ = "boolean", json_path = ".status.applied"),
     printcolumn(name = "Message", type_ = "string", json_path = ".status.message", priority = 1),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
@@ -210,7 +215,7 @@ pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: NODE_DRAIN_POLICY,
         type_: SettingType::Word(DrainPolicy::WORDS),
-        default: "block-if-last-copy",
+        default: "block-if-last-replica",
         doc: "What the drain of a cordoned node waits for, and which copies are moved off it.",
     },
     SettingInfo {

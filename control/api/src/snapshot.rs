@@ -22,25 +22,6 @@ pub const CONDITION_COMPLETE: &str = "Complete";
 /// Condition: why a deletion waits.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 
-/// [`CONDITION_READY`] holds: it was taken.
-pub const REASON_TAKEN: &str = "Taken";
-/// [`CONDITION_READY`]: no replica has it any more.
-pub const REASON_LOST: &str = "Lost";
-/// [`CONDITION_READY`]: the volume has as many snapshots, or as large ones, as it may.
-pub const REASON_LIMIT_REACHED: &str = "LimitReached";
-/// [`CONDITION_READY`]: a disk has too little unreserved space for the snapshot.
-pub const REASON_NO_SPACE: &str = "NoSpace";
-/// [`CONDITION_READY`]: the volume's engine is not running yet. A detached volume is attached automatically.
-pub const REASON_NOT_ATTACHED: &str = "NotAttached";
-/// [`CONDITION_READY`]: the last attempt has failed; there will be another one.
-pub const REASON_FAILED: &str = "Failed";
-/// [`CONDITION_READY`]: an older snapshot of the volume comes first.
-pub const REASON_WAITING: &str = "Waiting";
-/// [`CONDITION_READY`]: it is being taken.
-pub const REASON_TAKING: &str = "Taking";
-/// [`CONDITION_READY`]: there is no such volume, or it is being deleted.
-pub const REASON_NO_VOLUME: &str = "NoVolume";
-
 /// What the snapshot should be.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
@@ -59,7 +40,7 @@ pub const REASON_NO_VOLUME: &str = "NoVolume";
     printcolumn(name = "Ready", type_ = "boolean", json_path = ".status.ready"),
     printcolumn(name = "Parent", type_ = "string", json_path = ".status.parent"),
     printcolumn(name = "Allocated", type_ = "integer", json_path = ".status.allocatedBytes", description = "what it alone holds, in bytes"),
-    printcolumn(name = "Taken", type_ = "date", json_path = ".status.createdAt"),
+    printcolumn(name = "Created", type_ = "date", json_path = ".status.createdAt"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[serde(rename_all = "camelCase")]
@@ -130,7 +111,7 @@ pub struct SnapshotStatus {
     /// UUID of the snapshot that this head began as.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
-    pub head_of: String,
+    pub head_parent: String,
 
     /// Size of the volume when it was taken, in bytes.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -206,5 +187,5 @@ pub struct Holder {
     pub allocated_bytes: i64,
     /// Whether the replica's agent has told of it. The record names replicas before their agents do.
     #[serde(default)]
-    pub seen: bool,
+    pub reported: bool,
 }

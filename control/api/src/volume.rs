@@ -18,7 +18,7 @@ use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
 use crate::kubernetes::Workload;
 use crate::placement::{AutoBalance, DataLocality, Isolation};
-use crate::recovery::{DiscardedReplica, RecoveryAccount, RecoveryRequest};
+use crate::recovery::{QuarantinedReplica, RecoveryHistoryEntry, RecoveryRequest};
 use crate::recurring_job::JobRuns;
 use crate::replica::ReplicaFailure;
 use crate::revert::{RevertRequest, RevertStatus};
@@ -43,7 +43,7 @@ pub const CONDITION_REBUILDING: &str = "Rebuilding";
 /// Condition: why a replica that is evicted, deleted or surplus is still part of the volume; absent if there is none.
 pub const CONDITION_REMOVAL_PENDING: &str = "ReplicaRemovalPending";
 /// Condition: whether the arbiter record is there.
-pub const CONDITION_INITIALISED: &str = "Initialised";
+pub const CONDITION_INITIALIZED: &str = "Initialized";
 /// Condition: why the volume does not have the size that is wanted; absent when it has.
 pub const CONDITION_EXPANDED: &str = "Expanded";
 /// Condition: whether every copy holds what was written, as far as was looked. Absent until something was found or
@@ -408,7 +408,7 @@ pub struct VolumeStatus {
     /// What operators did to the record, the newest last.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
-    pub recoveries: Vec<RecoveryAccount>,
+    pub recoveries: Vec<RecoveryHistoryEntry>,
 
     /// The latest revert to a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -418,7 +418,7 @@ pub struct VolumeStatus {
     /// not repeat a revert.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 100))]
-    pub earlier_reverts: Vec<String>,
+    pub previous_reverts: Vec<String>,
 
     /// Whether copies hold what was written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -433,7 +433,7 @@ pub struct VolumeStatus {
     /// Copies that were set aside: they are neither used nor removed until an operator purges them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 40))]
-    pub discarded: Vec<DiscardedReplica>,
+    pub quarantined: Vec<QuarantinedReplica>,
 
     /// The value of the setting `recovery-generation` for which the record was last compared with all copies.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -442,7 +442,7 @@ pub struct VolumeStatus {
 
     /// An engine has found that a copy knows more than the record: that is an old one. A recovery ends the doubt.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub record_in_doubt: bool,
+    pub stale_record: bool,
 
     /// The latest run of each recurring job, by the jobs' names.
     #[serde(default, skip_serializing_if = "JobRuns::is_empty")]
@@ -465,7 +465,7 @@ impl VolumeStatus {
 
     /// Whether the copy was set aside.
     pub fn is_discarded(&self, replica: &str) -> bool {
-        self.discarded.iter().any(|discarded| discarded.replica == replica)
+        self.quarantined.iter().any(|quarantined| quarantined.replica == replica)
     }
 
     /// The revert that is under way.
@@ -651,7 +651,7 @@ impl Endpoint {
     validation = Rule::new("self.epoch >= oldSelf.epoch").message("epoch never falls"),
     validation = Rule::new("self.configNumber >= oldSelf.configNumber").message("configNumber never falls"),
     validation = Rule::new("self.size >= oldSelf.size").message("the recorded size never falls"),
-    validation = Rule::new("self.engineInstance == oldSelf.engineInstance || self.epoch > oldSelf.epoch").message("engineInstance changes only with a higher epoch"),
+    validation = Rule::new("self.engineIncarnation == oldSelf.engineIncarnation || self.epoch > oldSelf.epoch").message("engineInstance changes only with a higher epoch"),
     validation = Rule::new("(self.inSync == oldSelf.inSync && self.rebuilding == oldSelf.rebuilding) || self.configNumber > oldSelf.configNumber").message("a change of inSync or rebuilding must raise configNumber"),
     validation = Rule::new("self.lineage != oldSelf.lineage || self.inSync.all(r, r in oldSelf.inSync || r in oldSelf.rebuilding)").message("only a replica that was in sync or was being rebuilt can be in sync next, unless lineage changes"),
     validation = Rule::new("self.inSync.all(r, !(r in self.rebuilding))").message("a replica is either in sync or being rebuilt")
@@ -669,7 +669,7 @@ pub struct VolumeConfig {
     /// The engine instance that raised the epoch; empty before the first.
     #[serde(default)]
     #[schemars(length(max = 64))]
-    pub engine_instance: String,
+    pub engine_incarnation: String,
 
     /// Number of this configuration; every change of the sets raises it.
     #[schemars(range(min = 1, max = 9007199254740991_i64))]
@@ -761,7 +761,7 @@ pub struct SnapshotTree {
     /// UUID of the snapshot that the volume was reverted to last.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
-    pub head_of: String,
+    pub head_parent: String,
 }
 
 impl VolumeConfig {

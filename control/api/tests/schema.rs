@@ -113,7 +113,7 @@ fn spec(change: Value) -> Value {
 
 fn config(change: Value) -> Value {
     let mut config = json!({
-        "lineage": "l", "epoch": 2, "engineInstance": "e2", "configNumber": 5,
+        "lineage": "l", "epoch": 2, "engineIncarnation": "e2", "configNumber": 5,
         "inSync": ["a", "b"], "rebuilding": ["c"], "minInSync": 1, "size": 1048576,
     });
     json_merge(&mut config, &change);
@@ -230,7 +230,7 @@ fn rules_of_the_arbiter_record() {
     let old = config(json!({}));
     let good = [
         json!({"clean": true}),
-        json!({"epoch": 3, "engineInstance": "e3"}),
+        json!({"epoch": 3, "engineIncarnation": "e3"}),
         json!({"inSync": ["a"], "configNumber": 6}),
         json!({"inSync": ["a", "b", "c"], "rebuilding": [], "configNumber": 6}),
         json!({"lineage": "m", "inSync": ["x"], "rebuilding": [], "configNumber": 6}),
@@ -243,7 +243,7 @@ fn rules_of_the_arbiter_record() {
         (json!({"epoch": 1}), "epoch never falls"),
         (json!({"configNumber": 4}), "configNumber never falls"),
         (json!({"size": 1}), "size never falls"),
-        (json!({"engineInstance": "e3"}), "only with a higher epoch"),
+        (json!({"engineIncarnation": "e3"}), "only with a higher epoch"),
         (json!({"inSync": ["a"]}), "must raise configNumber"),
         (json!({"rebuilding": []}), "must raise configNumber"),
         (json!({"inSync": ["a", "x"], "configNumber": 6}), "can be in sync next"),

@@ -42,10 +42,10 @@ pub enum CsiVerb {
         #[arg(long, value_name = "NAME")]
         node_id: String,
         /// A folder that outlives the plugin.
-        #[arg(long, value_name = "FOLDER", default_value = "/var/lib/addax/csi")]
+        #[arg(long, value_name = "DIR", default_value = "/var/lib/addax/csi")]
         state_dir: PathBuf,
         /// How volumes are reached.
-        #[arg(long, value_enum, default_value_t, value_name = "HOW")]
+        #[arg(long, value_enum, default_value_t, value_name = "MODE")]
         frontend: Way,
         /// Connect by NVMe/TCP without proving the node by keys, for kernels that cannot. Anybody who reaches the port can then
         /// pass for the node.

@@ -57,7 +57,7 @@ pub struct DemoArgs {
     #[arg(long, default_value = "512MiB", value_parser = crate::output::parse_size)]
     write: i64,
     /// A stock spdk_tgt as the data plane of a node, or of all; may be repeated.
-    #[arg(long, value_name = "[NODE=]PROGRAM")]
+    #[arg(long, value_name = "[NODE=]BINARY")]
     data_plane: Vec<DataPlaneChoice>,
     /// Keep the cluster's folder.
     #[arg(long)]

@@ -63,7 +63,7 @@ enum Command {
         disk_size: Option<i64>,
         /// A stock spdk_tgt as the data plane of a node, or of all; may be repeated. What is lost where it serves volumes
         /// stands in their status.
-        #[arg(long, value_name = "[NODE=]PROGRAM")]
+        #[arg(long, value_name = "[NODE=]BINARY")]
         data_plane: Vec<DataPlaneChoice>,
     },
     /// Stop the local cluster's processes, and keep its data.
@@ -197,7 +197,7 @@ struct AgentArgs {
     #[command(flatten)]
     node: NodeArgs,
     /// Data plane to run instead of the addax-engine beside this program: a stock spdk_tgt.
-    #[arg(long, value_name = "PROGRAM")]
+    #[arg(long, value_name = "BINARY")]
     data_plane: Option<PathBuf>,
     /// JSON-RPC socket of a data plane that somebody else runs: it is used, never started or ended.
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["data_plane", "data_plane_arg"])]
@@ -216,7 +216,7 @@ struct AgentArgs {
     hugepages: bool,
     /// Run the agent as a child, and again whenever it ends: the end of a container would be that of the data plane too.
     #[arg(long)]
-    keep: bool,
+    supervise: bool,
 }
 
 fn main() -> ExitCode {
@@ -347,7 +347,7 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Csi { verb } => csi::run(verb, layout.ok(), cli.kubeconfig.as_deref()).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
         Command::ClusterController(args) => serve::cluster_controller(args, cli.kubeconfig.as_deref()).await,
-        Command::Agent(AgentArgs { keep: true, .. }) => restart::keep().await,
+        Command::Agent(AgentArgs { supervise: true, .. }) => restart::keep().await,
         Command::Agent(args) => {
             let AgentArgs {
                 node,
@@ -357,7 +357,7 @@ async fn run(cli: Cli) -> Result<()> {
                 cores,
                 memory_mib,
                 hugepages,
-                keep: _,
+                supervise: _,
             } = args;
             let given = DataPlaneArgs { program, args, socket, cores, memory_mib, hugepages };
             serve::agent(&layout?, &node, cli.kubeconfig.as_deref(), given).await

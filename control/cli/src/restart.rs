@@ -89,13 +89,13 @@ impl Renewal {
     }
 }
 
-/// Runs this command line without `--keep` as a child, again and again, until a signal comes.
+/// Runs this command line without `--supervise` as a child, again and again, until a signal comes.
 pub async fn keep() -> Result<()> {
     let (signalled, program) = (on_signals()?, std::env::current_exe()?);
     loop {
         let next = Instant::now() + START_GAP;
         let mut command = tokio::process::Command::new(&program);
-        command.args(std::env::args_os().skip(1).filter(|arg| arg != "--keep")).kill_on_drop(true);
+        command.args(std::env::args_os().skip(1).filter(|arg| arg != "--supervise")).kill_on_drop(true);
         let mut child = command.spawn().context("start the agent")?;
         let Some(status) = signalled.run_until_cancelled(child.wait()).await else {
             if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {

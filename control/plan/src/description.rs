@@ -129,8 +129,8 @@ pub(crate) fn restore_status(status: &mut SnapshotStatus, (uuid, entry): (&str, 
         status.uuid = uuid.to_owned();
         status.created_at = entry.created_at.clone().or(Some(Time(now)));
         (status.tree_version, status.size) = (entry.tree_version, entry.size);
-        (status.parent, status.head, status.head_of) =
-            (entry.parent.clone(), entry.head.clone(), entry.head_of.clone());
+        (status.parent, status.head, status.head_parent) =
+            (entry.parent.clone(), entry.head.clone(), entry.head_parent.clone());
     }
 }
 
@@ -168,7 +168,7 @@ fn describe(snapshot: &Snapshot, replica: &str) -> Option<(String, SnapshotDescr
         tree_version: status.tree_version,
         parent: status.parent.clone(),
         head: status.head.clone(),
-        head_of: status.head_of.clone(),
+        head_parent: status.head_parent.clone(),
         size: status.size,
     };
     Some((status.uuid.clone(), entry))

@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use addax_api::access::Terms;
+use addax_api::access::AccessPolicy;
 use addax_api::condition;
 use addax_api::engine::{CONDITION_INSTANCE_READY, FailureCause, Mode, ReplicaMode};
 use addax_api::volume::Consistency;
@@ -109,10 +109,10 @@ impl<'a> Pass<'a> {
                 status.image = program.map(|program| program.running.clone()).unwrap_or_default();
                 status.image_error = seen.program.as_ref().map(|program| program.error.clone()).unwrap_or_default();
                 status.allowed_hosts = seen.allowed_hosts.clone();
-                status.access_problem = seen.access.problem.clone();
+                status.access_error = seen.access.problem.clone();
                 status.path = seen.access.path.clone();
                 status.message = seen.message.clone();
-                status.record_old = seen.record_old;
+                status.stale_record = seen.stale_record;
                 status.rollbacks.clone_from(&seen.rollbacks);
                 status.consistency_reason = seen.best_effort;
                 status.consistency =
@@ -124,10 +124,10 @@ impl<'a> Pass<'a> {
                 status.current_state = if broken { InstanceState::Error } else { InstanceState::Stopped };
                 status.endpoint = None;
                 status.allowed_hosts = Vec::new();
-                status.access_problem = String::new();
+                status.access_error = String::new();
                 status.path = String::new();
                 (status.consistency, status.consistency_reason) = (None, None);
-                status.record_old = false;
+                status.stale_record = false;
                 status.rollbacks.clear();
                 status.message = String::new();
             }
@@ -197,7 +197,7 @@ impl<'a> Pass<'a> {
             (false, Some(seen)) if self.hosts_detach_first(seen) => vec![self.call(AgentCall::SetAllowedHosts {
                 volume: self.volume.to_owned(),
                 allowed_hosts: Vec::new(),
-                terms: Terms::default(),
+                access_policy: AccessPolicy::default(),
             })],
             (false, Some(_)) => vec![self.call(AgentCall::StopEngine { volume: self.volume.to_owned() })],
             (true, None) if self.engine.spec.replica_addresses.is_empty() => Vec::new(),
@@ -260,13 +260,13 @@ impl<'a> Pass<'a> {
             size_bytes: spec.size,
             replicas,
             allowed_hosts: spec.allowed_hosts.clone(),
-            terms: spec.terms.clone(),
+            access_policy: spec.access_policy.clone(),
             frontend: spec.frontend,
             reservations: spec.reservations,
             uuid: spec.uuid.clone(),
             checksums: spec.checksums,
             write_through: spec.write_through,
-            encrypted_legs: spec.encrypted_legs,
+            encrypt_replica_traffic: spec.encrypt_replica_traffic,
             replica_count: self.replica_count(),
             own_process: spec.isolated.then(|| self.image().unwrap_or_default().to_owned()),
         })
@@ -276,7 +276,7 @@ impl<'a> Pass<'a> {
         let (mut wanted, mut present) = (self.engine.spec.allowed_hosts.clone(), seen.allowed_hosts.clone());
         wanted.sort();
         present.sort();
-        let terms = &self.engine.spec.terms;
+        let access_policy = &self.engine.spec.access_policy;
         // Of a Secret that was not listed yet the agent may know more than this manager.
         let is_current = |(host, secret)| {
             self.observed
@@ -285,13 +285,16 @@ impl<'a> Pass<'a> {
                 .get(secret)
                 .is_none_or(|version| seen.access.versions.get(host) == Some(version))
         };
-        if wanted == present && *terms == seen.access.terms && terms.host_secrets.iter().all(is_current) {
+        if wanted == present
+            && *access_policy == seen.access.access_policy
+            && access_policy.host_secrets.iter().all(is_current)
+        {
             return Vec::new();
         }
         vec![self.call(AgentCall::SetAllowedHosts {
             volume: self.volume.to_owned(),
             allowed_hosts: self.engine.spec.allowed_hosts.clone(),
-            terms: terms.clone(),
+            access_policy: access_policy.clone(),
         })]
     }
 
@@ -414,8 +417,11 @@ mod tests {
             seen.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap().allowed_hosts = vec!["nqn.h".to_owned()];
             seen
         };
-        let detach =
-            AgentCall::SetAllowedHosts { volume: "v".to_owned(), allowed_hosts: Vec::new(), terms: Terms::default() };
+        let detach = AgentCall::SetAllowedHosts {
+            volume: "v".to_owned(),
+            allowed_hosts: Vec::new(),
+            access_policy: AccessPolicy::default(),
+        };
         let stop = AgentCall::StopEngine { volume: "v".to_owned() };
         let mut seen = closing(running(&BOTH)).with(volume("v"));
         assert_eq!(calls(&plan(&seen, "v-e", at(0))), [detach]);
@@ -445,7 +451,7 @@ mod tests {
                 AgentCall::SetAllowedHosts {
                     volume: "v".to_owned(),
                     allowed_hosts: vec!["nqn.h".to_owned()],
-                    terms: Terms::default()
+                    access_policy: AccessPolicy::default()
                 },
                 AgentCall::AddReplica { volume: "v".to_owned(), replica: "b".to_owned(), address: address("b") },
             ]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use addax_api::engine_image::{CONDITION_DEPLOYED, CONDITION_IN_USE};
 use addax_api::instance_manager::ImageStatus;
+use addax_api::reason::DeploymentReason;
 use addax_api::{EngineImage, InstanceState, condition};
 use jiff::Timestamp;
 
@@ -32,7 +33,7 @@ pub(crate) fn deploy(observed: &Observed, node: &str, agent: &AgentView, now: Ti
     let lacking = observed.engine_images.entries().filter(|(name, image)| version(agent, name, image).is_none());
     let put = lacking.map(|(name, image)| AgentCall::PutImage {
         name: name.to_owned(),
-        program: image.spec.program.clone(),
+        program: image.spec.binary.clone(),
         sha256: image.spec.sha256.clone(),
     });
     let surplus = agent.software.images.keys().filter(|name| observed.engine_images.get(name).is_none());
@@ -86,11 +87,11 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     let is_refused = agents().filter_map(|(_, status)| status.images.get(name)).any(|found| !found.message.is_empty());
     let is_deployed = missing.is_none() && !status.version.is_empty();
     let reason = if is_deployed {
-        "Deployed"
+        DeploymentReason::Deployed.as_str()
     } else if is_refused {
-        "Refused"
+        DeploymentReason::Rejected.as_str()
     } else {
-        "Deploying"
+        DeploymentReason::Deploying.as_str()
     };
     condition::set(&mut status.conditions, CONDITION_DEPLOYED, is_deployed, reason, &missing.unwrap_or_default(), now);
     let reason = if users.is_some() { "Used" } else { "Unused" };

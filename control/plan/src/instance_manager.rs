@@ -32,7 +32,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
             status.current_state = InstanceState::Running;
             status.address = agent.address.clone();
             status.data_plane = agent.data_plane.clone();
-            status.engine_instance = agent.data_plane_instance.clone();
+            status.engine_incarnation = agent.data_plane_incarnation.clone();
             status.api_version = agent.api_version;
             status.instances = instances(agent);
             status.version.clone_from(&agent.software.version);
@@ -75,7 +75,7 @@ fn instances(agent: &AgentView) -> BTreeMap<String, Instance> {
             kind: InstanceKind::Replica,
             state: replica.state,
             message: replica.message.clone(),
-            id: replica.data_plane_instance.clone(),
+            id: replica.data_plane_incarnation.clone(),
         };
         (name.clone(), instance)
     });
@@ -84,7 +84,7 @@ fn instances(agent: &AgentView) -> BTreeMap<String, Instance> {
             kind: InstanceKind::Engine,
             state: engine.state,
             message: engine.message.clone(),
-            id: engine.engine_instance.clone(),
+            id: engine.engine_incarnation.clone(),
         };
         (name::engine_name(volume), instance)
     });

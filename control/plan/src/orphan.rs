@@ -6,7 +6,7 @@
 //! against which the agent holds what the replica itself knows. An earlier volume of the same name never counts as that volume.
 
 use addax_api::description::VolumeDescription;
-use addax_api::orphan::{CONDITION_KEPT, ReplicaLabel};
+use addax_api::orphan::{CONDITION_RETAINED, ReplicaLabel};
 use addax_api::{NAMESPACE, Orphan, OrphanSpec, Replica, ResourceExt, condition};
 use jiff::Timestamp;
 
@@ -79,7 +79,7 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
         Some((_, _, Fate::Stays(reason, message))) => (reason, message),
         Some((_, _, Fate::GoesAt(due))) => {
             more.push(Action::RequeueAt(due));
-            ("Grace", format!("it is removed at {due:.0}"))
+            ("GracePeriod", format!("it is removed at {due:.0}"))
         }
         Some((agent, seen, Fate::Goes(record))) => {
             let call = AgentCall::DeleteReplica { name: name.to_owned(), disk: seen.disk.clone(), record };
@@ -93,13 +93,13 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
             more.push(asked);
             let failure = agent.failures.get(&CallTarget::Replica(name.to_owned()));
             let error = failure.map_or("", |failure| &failure.message);
-            ("AgentRefused", format!("{error}; {}", health::fix_on_node(node)))
+            ("AgentRejected", format!("{error}; {}", health::fix_on_node(node)))
         }
     };
     // A wish that stood would be carried out when nobody thinks of it any more.
-    new.spec.delete_data &= reason == "AgentRefused";
+    new.spec.delete_data &= reason == "AgentRejected";
     let status = new.status.get_or_insert_default();
-    condition::set(&mut status.conditions, CONDITION_KEPT, true, reason, &message, now);
+    condition::set(&mut status.conditions, CONDITION_RETAINED, true, reason, &message, now);
     [patch::patches(old, &new), more].concat()
 }
 
@@ -138,7 +138,7 @@ fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timesta
         return Fate::Stays("Cloned", message);
     }
     if let Some(message) = snapshot_copies(observed, &name, seen, now).obstacle(observed, &name, now) {
-        return Fate::Stays("LastSnapshotCopy", message);
+        return Fate::Stays("LastSnapshotReplica", message);
     }
     if orphan.spec.delete_data {
         return Fate::Goes(None);
@@ -147,7 +147,7 @@ fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timesta
     if volume.is_none() {
         let adopt =
             format!("it may be all that is left of volume {of}; `addax volume adopt {of}` recreates the volume");
-        return Fate::Stays("NoRecord", format!("{adopt}, and {by_hand}"));
+        return Fate::Stays("NoMembershipRecord", format!("{adopt}, and {by_hand}"));
     }
     if is_of_other || uuid == Some("") {
         let is = if is_of_other { "belongs" } else { "may belong" };
@@ -156,11 +156,11 @@ fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timesta
     }
     let trusted = volume.filter(|volume| crate::model::predicates::held(volume).is_none());
     let Some((volume, by)) = trusted.and_then(|volume| Some((volume, judged_by(volume, &name)?))) else {
-        return Fate::Stays("NoRecord", format!("it may be all that is left of volume {of}; {by_hand}"));
+        return Fate::Stays("NoMembershipRecord", format!("it may be all that is left of volume {of}; {by_hand}"));
     };
     let settings = observed.settings_in_force();
     if !settings.orphan_auto_deletion {
-        return Fate::Stays("NotAsked", by_hand);
+        return Fate::Stays("NotRequested", by_hand);
     }
     // The record of a detached volume names lost copies too.
     let lives = |copy: &&Replica| health::fault(observed, copy, now).is_none();

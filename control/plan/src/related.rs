@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 
 use addax_api::name::engine_name;
-use addax_api::node::{CONDITION_READY, DISK_DUPLICATE};
+use addax_api::node::CONDITION_READY;
+use addax_api::reason::DiskReason;
 use addax_api::setting::{DEFAULT_ENGINE_IMAGE, SETTINGS};
 use addax_api::{Node, Replica, Volume, VolumeAttachment, condition};
 
@@ -48,7 +49,7 @@ pub fn of_kubernetes_node(observed: &Observed, node: &str) -> Vec<Key> {
 /// The plans of this node's engines that have a host with that Secret.
 pub fn of_secret(observed: &Observed, secret: &str) -> Vec<Key> {
     let engines = observed.engines.on_node(&observed.this_node.name);
-    let concerned = engines.filter(|engine| engine.spec.terms.host_secrets.values().any(|name| name == secret));
+    let concerned = engines.filter(|engine| engine.spec.access_policy.host_secrets.values().any(|name| name == secret));
     concerned.map(|engine| Key::new(Kind::Engine, &engine.reference().name)).collect()
 }
 
@@ -149,7 +150,7 @@ fn resting_under(observed: &Observed, replica: &str) -> impl Iterator<Item = Key
 
 /// The copies that may get a snapshot from a replica, as soon as it runs.
 fn getting_from<'a>(observed: &'a Observed, replica: &Replica) -> impl Iterator<Item = Key> + use<'a> {
-    let whole = observed.replicas.notable().filter(|other| !other.spec.copy_of.is_empty());
+    let whole = observed.replicas.notable().filter(|other| !other.spec.full_clone_of.is_empty());
     let all = observed.replicas.of_volume(&replica.spec.volume_name).chain(whole);
     all.map(|other| Key::new(Kind::Replica, &other.reference().name))
 }
@@ -158,7 +159,8 @@ fn getting_from<'a>(observed: &'a Observed, replica: &Replica) -> impl Iterator<
 fn beginning_as<'a>(observed: &'a Observed, snapshot: &str) -> impl Iterator<Item = Key> + use<'a> {
     let uuid =
         observed.snapshots.get(snapshot).and_then(|found| found.status.as_ref()).map(|status| status.uuid.clone());
-    let begins = move |copy: &&Replica| !copy.spec.copy_of.is_empty() && Some(&copy.spec.copy_of) == uuid.as_ref();
+    let begins =
+        move |copy: &&Replica| !copy.spec.full_clone_of.is_empty() && Some(&copy.spec.full_clone_of) == uuid.as_ref();
     observed.replicas.notable().filter(begins).map(|copy| Key::new(Kind::Replica, &copy.reference().name))
 }
 
@@ -176,7 +178,9 @@ fn waiting_for_snapshot<'a>(observed: &'a Observed, snapshot: &str) -> impl Iter
 fn waiting_for_disks(observed: &Observed) -> impl Iterator<Item = Key> {
     let waits = |node: &&Node| {
         let mut disks = node.status.iter().flat_map(|status| status.disk_status.values());
-        disks.any(|disk| condition::get(&disk.conditions, CONDITION_READY).is_some_and(|c| c.reason == DISK_DUPLICATE))
+        disks.any(|disk| {
+            condition::get(&disk.conditions, CONDITION_READY).is_some_and(|c| c.reason == DiskReason::DuplicateDisk)
+        })
     };
     observed.nodes.iter().filter(waits).map(|node| Key::new(Kind::Node, &node.reference().name))
 }

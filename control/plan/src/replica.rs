@@ -183,7 +183,7 @@ impl Pass<'_> {
         let lacks = |uuid: &str| {
             let mut all = self.observed.snapshots.of_volume(&self.replica.spec.volume_name);
             let is_wanted = all.any(|snapshot| snapshot.status.as_ref().is_some_and(|status| status.uuid == uuid));
-            !chain::has_copied(self.replica, uuid) && (self.replica.spec.copy_of == uuid || is_wanted)
+            !chain::has_copied(self.replica, uuid) && (self.replica.spec.full_clone_of == uuid || is_wanted)
         };
         agent.failures.iter().find_map(|(target, failure)| match target {
             CallTarget::SnapshotCopy(replica, uuid) if replica == self.name && lacks(uuid) => {
@@ -316,7 +316,7 @@ impl Pass<'_> {
             let name = &self.replica.spec.volume_name;
             let message =
                 format!("it was set aside: `addax volume purge-discarded {name} --replica {}` removes it", self.name);
-            return Removal::Blocked("Discarded", message);
+            return Removal::Blocked("Quarantined", message);
         }
         let is_confirmed = self.replica.spec.confirm_loss || is_being_deleted_for_good(volume);
         let copies = if is_confirmed {
@@ -325,7 +325,7 @@ impl Pass<'_> {
             loss::of_replica(self.observed, self.replica, self.now)
         };
         if let Some(message) = copies.obstacle(self.observed, self.name, self.now) {
-            return Removal::Blocked("LastSnapshotCopy", message);
+            return Removal::Blocked("LastSnapshotReplica", message);
         }
         if self.observed.nodes.get(node).is_none() {
             return Removal::Keep;
@@ -343,7 +343,7 @@ impl Pass<'_> {
             // Only an operator knows what it is worth (rule 22). Without its object a recovery would not know of it.
             let name = &self.replica.spec.volume_name;
             let message = format!("volume {name} has lost its record: `addax volume recover {name}` finds what it was");
-            return Removal::Blocked("NoRecord", message);
+            return Removal::Blocked("NoMembershipRecord", message);
         }
         match seen.and_then(|seen| self.unknown_snapshots_until(seen)).filter(|_| !is_confirmed) {
             Some(due) => Removal::NotBefore(due),
@@ -406,7 +406,9 @@ mod tests {
     use super::*;
     use crate::testing::builders::{agent, at, calls, failure, node, observed, replica, volume};
     use addax_api::Time;
-    use addax_api::recovery::{DiscardedReplica, RecordSummary, RecoveryAccount, RecoveryAction, RecoveryOutcome};
+    use addax_api::recovery::{
+        QuarantinedReplica, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome,
+    };
 
     fn start(create: bool) -> AgentCall {
         AgentCall::StartReplica {
@@ -526,7 +528,7 @@ mod tests {
 
     #[test]
     fn a_copy_that_was_set_aside_stays_until_it_is_purged_and_the_rest_is_judged_by_the_record_and_its_past() {
-        let account = |lineage: &str| RecoveryAccount {
+        let account = |lineage: &str| RecoveryHistoryEntry {
             id: lineage.to_owned(),
             action: RecoveryAction::Recover,
             outcome: RecoveryOutcome::Done,
@@ -535,8 +537,8 @@ mod tests {
             at: Time(at(0)),
             from: Some(RecordSummary { lineage: lineage.to_owned(), ..RecordSummary::default() }),
             to: None,
-            discarded: Vec::new(),
-            told: true,
+            quarantined: Vec::new(),
+            event_emitted: true,
         };
         let seen = |purging: Option<bool>| {
             let seen = seen().with(volume("v").in_sync(&["b"])).with(replica("a", "v").on("n1", "d").deleting());
@@ -545,12 +547,12 @@ mod tests {
             // `l` is the lineage that the record has: a comparison that left it as it was.
             status.recoveries = vec![account("old"), account("older"), account("old"), account("l")];
             let aside =
-                |purging| DiscardedReplica { replica: "a".to_owned(), at: Time(at(0)), by: "r".to_owned(), purging };
-            status.discarded = purging.map(aside).into_iter().collect();
+                |purging| QuarantinedReplica { replica: "a".to_owned(), at: Time(at(0)), by: "r".to_owned(), purging };
+            status.quarantined = purging.map(aside).into_iter().collect();
             seen.with(Raw(object))
         };
         let kept = plan(&seen(Some(false)), "a", at(0));
-        assert_eq!(condition_reason(&kept), "Discarded");
+        assert_eq!(condition_reason(&kept), "Quarantined");
         assert_eq!(calls(&kept), [start(false)], "it is kept, and never made anew");
         assert_eq!(calls(&plan(&seen(Some(true)), "a", at(0))), [delete()]);
         let usual = seen(None);

@@ -30,7 +30,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
             if refused.is_none() && (!told.is_empty() || before == old.spec.value) {
                 told.clone_into(&mut new.spec.value);
             }
-            let event = refused.map(|error| patch::event(old, Severity::Warning, "BadConfigMap", error.to_string()));
+            let event =
+                refused.map(|error| patch::event(old, Severity::Warning, "InvalidConfigMap", error.to_string()));
             return patch::patches(old, &new).into_iter().chain(event).collect();
         }
     }
@@ -81,7 +82,7 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
             let differ = observed
                 .engines
                 .iter()
-                .filter(|engine| engine.spec.encrypted_legs != settings.replica_traffic_encryption);
+                .filter(|engine| engine.spec.encrypt_replica_traffic != settings.replica_traffic_encryption);
             let volumes = some(differ.map(|engine| engine.spec.volume_name.clone()))?;
             Some(format!("waiting for the next attachment of {volumes}"))
         }

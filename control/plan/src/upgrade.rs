@@ -9,6 +9,7 @@
 use addax_api::engine::Mode;
 use addax_api::instance_manager::CONDITION_CURRENT;
 use addax_api::node::CONDITION_READY;
+use addax_api::reason::RolloutReason;
 use addax_api::volume::Robustness;
 use addax_api::{ConditionStatus, Engine, InstanceManagerStatus, InstanceState, Replica, ResourceExt, condition};
 use jiff::Timestamp;
@@ -55,19 +56,20 @@ pub(crate) fn step(
         return None;
     };
     status.image.clone_from(&program.proven);
+    status.desired_image.clone_from(&program.wanted);
     let image = observed.settings_in_force().default_engine_image;
     let call = (program.wanted != image).then(|| agent.ask(node, AgentCall::UseImage(image.clone()), now));
     let is_current = program.proven == image && program.running == image;
     let (reason, message, action) = if is_current {
-        ("Current", String::new(), call)
+        (RolloutReason::Current.as_str(), String::new(), call)
     } else if call.is_none() && !program.error.is_empty() {
-        ("Failed", program.error.clone(), None)
+        (RolloutReason::Failed.as_str(), program.error.clone(), None)
     } else if let Some(why) =
         call.as_ref().filter(|_| program.proven != image).and_then(|_| obstacle(observed, node, &image, now))
     {
-        ("Waiting", why, Some(Action::RequeueAt(patch::after(now, 1))))
+        (RolloutReason::Waiting.as_str(), why, Some(Action::RequeueAt(patch::after(now, 1))))
     } else {
-        ("Replacing", "its data plane is being replaced, or has yet to stay up".to_owned(), call)
+        (RolloutReason::Replacing.as_str(), "its data plane is being replaced, or has yet to stay up".to_owned(), call)
     };
     condition::set(&mut status.conditions, CONDITION_CURRENT, is_current, reason, &message, now);
     action

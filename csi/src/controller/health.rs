@@ -21,9 +21,9 @@ pub fn of(volume: &Volume) -> pb::VolumeHealth {
     let all = [
         (Inaccessible, "Faulted", lack(Robustness::Faulted, "no copy with every acknowledged write can be reached")),
         (Inaccessible, "RecoveryHold", said(CONDITION_RECOVERY_HOLD, ConditionStatus::True)),
-        (Degraded, "LacksCopies", lack(Robustness::Degraded, "fewer copies than wanted are in sync")),
-        (Degraded, "Damaged", said(CONDITION_INTACT, ConditionStatus::False)),
-        (Degraded, "HostsNotAsWanted", said(CONDITION_ACCESSIBLE, ConditionStatus::False)),
+        (Degraded, "InsufficientReplicas", lack(Robustness::Degraded, "fewer copies than wanted are in sync")),
+        (Degraded, "Corrupted", said(CONDITION_INTACT, ConditionStatus::False)),
+        (Degraded, "AccessPolicyNotApplied", said(CONDITION_ACCESSIBLE, ConditionStatus::False)),
     ];
     let entries = all.into_iter().filter_map(|(kind, reason, message)| {
         Some(VolumeHealthEntry { status: kind.into(), reason: reason.to_owned(), message: message? })

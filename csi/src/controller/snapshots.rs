@@ -9,7 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED, REASON_NO_SPACE};
+use addax_api::reason::SnapshotReason;
+use addax_api::snapshot::CONDITION_READY;
 use addax_api::{LABEL_VOLUME, ResourceExt, Snapshot, SnapshotSpec, Volume, condition};
 use futures::future::{join_all, try_join_all};
 use serde_json::json;
@@ -217,10 +218,12 @@ impl Controller {
             let status = snapshot.status.unwrap_or_default();
             let said = condition::get(&status.conditions, CONDITION_READY);
             let (reason, why) = said.map_or(("", "no manager has looked at it"), |said| (&said.reason, &said.message));
-            match reason {
+            match SnapshotReason::parse(reason) {
                 _ if status.ready => return Ok(()),
-                REASON_LIMIT_REACHED | REASON_NO_SPACE => return Err(Status::resource_exhausted(why)),
-                "NotSupported" => return Err(Status::failed_precondition(why)),
+                Some(SnapshotReason::LimitReached | SnapshotReason::NoSpace) => {
+                    return Err(Status::resource_exhausted(why));
+                }
+                Some(SnapshotReason::NotSupported) => return Err(Status::failed_precondition(why)),
                 _ => patience.pause(format!("snapshot {name} is not taken yet: {why}")).await?,
             }
             snapshot = self.objects.get(name).await?;

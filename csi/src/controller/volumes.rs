@@ -7,7 +7,7 @@
 //!   confirmed only if its volume is not retired after it was made, so one of both sees the other.
 //! - The snapshot for a clone is taken after the clone was declared, so there never is one that nothing names.
 
-use addax_api::volume::{CONDITION_EXPANDED, CONDITION_INITIALISED, CONDITION_SCHEDULED, VolumeSource};
+use addax_api::volume::{CONDITION_EXPANDED, CONDITION_INITIALIZED, CONDITION_SCHEDULED, VolumeSource};
 use addax_api::{ConditionStatus, LABEL_VOLUME, ResourceExt, Snapshot, Volume, condition};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -129,7 +129,7 @@ impl Controller {
         }
         let patience = Patience::new();
         while present_size(&volume).is_none() {
-            let why = lacking(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALISED]);
+            let why = lacking(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALIZED]);
             patience.pause(format!("volume {name} is still being made: {why}")).await?;
             volume = self.volume(&name).await?;
         }

@@ -201,14 +201,14 @@ fn mirror(names: &[String], (local, meta, size): (bool, bool, u64), lba: u32, ab
         leg
     };
     let legs: Vec<Value> = replicas.iter().zip(names).map(leg).collect();
-    let config = json!({"lineage": "bench", "epoch": 1, "engine_instance": "bench", "config_number": 1,
+    let config = json!({"lineage": "bench", "epoch": 1, "engine_incarnation": "bench", "config_number": 1,
         "in_sync": replicas, "rebuilding": [], "min_in_sync": 1, "size": size, "clean": true});
     let mut params = json!({"name": TOP, "uuid": MIRROR_UUID, "volume": "bench", "block_size": lba,
         "size_bytes": size, "config": config, "legs": legs});
     if meta {
         // One bit for each region; nothing is inherited.
         let bytes = usize::try_from(size.div_ceil(REGION_BYTES).div_ceil(8)).unwrap_or_default();
-        params["inherited"] = BASE64.encode(vec![0; bytes]).into();
+        params["dirty_regions"] = BASE64.encode(vec![0; bytes]).into();
     }
     call("addax_mirror_create", params)
 }

@@ -46,7 +46,7 @@ struct Args {
     rpc_socket: PathBuf,
     /// Folder for the sockets of vhost controllers whose names are no absolute paths.
     #[arg(short = 'S', long, default_value = ".")]
-    socket_folder: PathBuf,
+    socket_dir: PathBuf,
     /// JSON configuration to replay at the start.
     #[arg(short = 'c', long = "config", visible_alias = "json")]
     config: Option<PathBuf>,
@@ -260,7 +260,7 @@ fn stop_by_signal(core: &addax_engine::reactor::Core) {
 
 async fn bring_up(app: &App, args: &Args, config: Option<Config>, process: &Process) -> Result<(), String> {
     let methods = all_methods();
-    app.module(vhost::SocketFolder::default).0.replace(args.socket_folder.clone());
+    app.module(vhost::SocketDir::default).0.replace(args.socket_dir.clone());
     bdev::examine::start(app, methods.examiners.clone());
     let server = Server::start(app.clone(), Rc::clone(&methods), &args.rpc_socket)
         .map_err(|e| format!("RPC socket {}: {e}", args.rpc_socket.display()))?;

@@ -226,6 +226,27 @@ pub enum DropReason {
     Refused,
 }
 
+impl DropReason {
+    /// Returns the stable name that JSON-RPC events report as `reason`.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::Lost => "lost",
+            Self::WriteFailed(_) => "write_failed",
+            Self::Unusable(_) => "unusable",
+            Self::CacheLost => "cache_lost",
+            Self::RolledBack => "rolled_back",
+            Self::MetaFailed(_) => "meta_failed",
+            Self::CopyFailed(_) => "copy_failed",
+            Self::NoSource => "no_source",
+            Self::SnapshotMissed => "snapshot_missed",
+            Self::RevertMissed => "revert_missed",
+            Self::Removed => "removed",
+            Self::Stopped => "stopped",
+            Self::Refused => "rejected",
+        }
+    }
+}
+
 /// Why a swap is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum SwapReason {
@@ -245,6 +266,22 @@ pub enum SwapReason {
     Expand,
     /// The device is closed in order.
     Close,
+}
+
+impl SwapReason {
+    /// Returns the stable name that JSON-RPC events report as `reason`.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::Leave => "leave",
+            Self::StartRebuild => "start_rebuild",
+            Self::AbandonRebuild => "abandon_rebuild",
+            Self::Join => "join",
+            Self::Snapshot => "snapshot",
+            Self::Revert => "revert",
+            Self::Expand => "expand",
+            Self::Close => "close",
+        }
+    }
 }
 
 /// Why the volume did not become larger.
@@ -426,6 +463,20 @@ pub enum StopReason {
     Reverted,
 }
 
+impl StopReason {
+    /// Returns the stable name that JSON-RPC events report as `reason`.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::Fenced { .. } => "fenced",
+            Self::Superseded { .. } => "superseded",
+            Self::CacheLost { .. } => "cache_lost",
+            Self::RolledBack { .. } => "rolled_back",
+            Self::CloseFailed { .. } => "close_failed",
+            Self::Reverted => "reverted",
+        }
+    }
+}
+
 /// What came of blocks that are not as they should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RotOutcome {
@@ -551,6 +602,34 @@ pub enum Event {
         /// Which.
         leg: LegId,
     },
+}
+
+impl Event {
+    /// Returns the stable name that JSON-RPC events report as `reason`.
+    pub fn as_str(&self) -> &'static str {
+        match self {
+            Self::LegLost { .. } => "leg_lost",
+            Self::LegHung { .. } => "leg_hung",
+            Self::LegBack { .. } => "leg_back",
+            Self::Suspect => "suspect",
+            Self::Frozen => "frozen",
+            Self::Thawed => "thawed",
+            Self::ReadFailed { .. } => "read_failed",
+            Self::Rot { .. } => "corruption",
+            Self::Scrubbed => "scrubbed",
+            Self::RangeRepaired { .. } => "range_repaired",
+            Self::Checkpointed => "checkpointed",
+            Self::RolledBack { .. } => "rolled_back",
+            Self::ConfigChanged { .. } => "config_changed",
+            Self::SwapUnknown { .. } => "update_unknown",
+            Self::RebuildStarted { .. } => "rebuild_started",
+            Self::Joined { .. } => "joined",
+            Self::Equalised => "resynced",
+            Self::MetaFailed { .. } => "meta_failed",
+            Self::MetaFull { .. } => "meta_full",
+            Self::RemoveRefused { .. } => "remove_rejected",
+        }
+    }
 }
 
 /// What the core is told.

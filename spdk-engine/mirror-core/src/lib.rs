@@ -87,7 +87,7 @@ pub use crate::integrity::scrub::{Found, ScrubStatus};
 pub use crate::io::fast_path::{Answered, Sent};
 pub use crate::io::flushes::{ignores_flushes, instance_ignoring_flushes};
 pub use crate::membership::record::{
-    Config, ConfigError, ConfigNumber, ConfigVersion, EngineInstance, Epoch, Head, HeadId, LastSnapshot, Lineage,
+    Config, ConfigError, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, HeadId, LastSnapshot, Lineage,
     ReplicaId, SnapshotId, Tree, TreeVersion, VolumeId,
 };
 pub use crate::mirror::Mirror;

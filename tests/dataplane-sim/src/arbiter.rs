@@ -53,7 +53,7 @@ impl Arbiter {
     /// Merges an engine's checkpoints into the record, if the engine reaches the arbiter and still owns the record.
     pub fn record_checkpoints(&self, site: &Site, from: usize, of: &Config) {
         let mut record = self.record.borrow_mut();
-        if site.cable.joined(from, ARBITER) && record.engine_instance == of.engine_instance {
+        if site.cable.joined(from, ARBITER) && record.engine_incarnation == of.engine_incarnation {
             record.keep_checkpoints(of);
         }
     }

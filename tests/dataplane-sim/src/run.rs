@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
-use mirror_core::{Config, ConfigNumber, EngineInstance, Epoch, Lineage, ReplicaId};
+use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use mirror_sim::Rng;
 
 use crate::arbiter::{ARBITER, Arbiter};
@@ -90,7 +90,7 @@ fn record(trouble: impl Fn(mirror_core::ConfigError) -> String) -> Result<Config
     Ok(Config {
         lineage: Lineage::new("l").map_err(&trouble)?,
         epoch: Epoch(0),
-        engine_instance: EngineInstance::new("none").map_err(&trouble)?,
+        engine_incarnation: EngineIncarnation::new("none").map_err(&trouble)?,
         config_number: ConfigNumber(1),
         in_sync: in_sync.map_err(&trouble)?,
         rebuilding: Default::default(),

@@ -18,7 +18,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
-    Config, ConfigNumber, EngineInstance, LegId, MetaUnreadable, OpenAction, OpenEvent, OpenInput, OpenParams,
+    Config, ConfigNumber, EngineIncarnation, LegId, MetaUnreadable, OpenAction, OpenEvent, OpenInput, OpenParams,
     OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, VolumeId,
 };
 use serde_json::{Value, json};
@@ -130,7 +130,7 @@ impl Volume {
         let mut opener = Opener::new(OpenerParams {
             volume: VolumeId::new("v").map_err(text)?,
             block_size: BLOCK_BYTES as u32,
-            engine_instance: EngineInstance::new(instance).map_err(text)?,
+            engine_incarnation: EngineIncarnation::new(instance).map_err(text)?,
             lineage: None,
             local: [ReplicaId::new(&name(machine)).map_err(text)?].into(),
             dead_engines: Default::default(),
@@ -173,7 +173,7 @@ impl Volume {
                         pending.push(Box::pin(async move {
                             let device = format!("{}n2", controller(there, epoch));
                             let read = json!({ "bdev_name": device, "block": block, "blocks": blocks });
-                            let read = self.call(machine, "addax_mirror_read_meta", read).await;
+                            let read = self.call(machine, "addax_mirror_read_metadata", read).await;
                             let data = read.ok().and_then(|answer| BASE64.decode(answer["data"].as_str()?).ok());
                             OpenInput::MetaRead { leg, result: data.map(Into::into).ok_or(MetaUnreadable) }
                         }));
@@ -223,16 +223,16 @@ impl Volume {
             let device = controller(there, serving.epoch);
             json!({ "replica": leg.replica.as_str(), "bdev_name": format!("{device}n1"),
                 "meta_bdev_name": leg.meta.then(|| format!("{device}n2")), "local": leg.local,
-                "instance": leg.instance, "changed": leg.changed })
+                "boot_id": leg.instance, "changed": leg.changed })
         };
         let legs: Vec<Value> = params.legs.iter().map(leg).collect();
-        let source = params.equalise_from.and_then(|id| params.legs.iter().find(|leg| leg.leg == id));
+        let source = params.resync_from.and_then(|id| params.legs.iter().find(|leg| leg.leg == id));
         let meta = params.meta.as_ref();
         let request = json!({ "name": MIRROR, "uuid": Uuid::from_u128(0xA), "volume": "v",
             "block_size": params.block_size, "size_bytes": params.num_blocks * u64::from(params.block_size),
             "config": ConfigJson::of(&params.config, params.block_size), "legs": legs,
-            "equalise_from": source.map(|leg| leg.replica.as_str()),
-            "inherited": meta.map(|meta| BASE64.encode(meta.inherited.to_bytes())),
+            "resync_from": source.map(|leg| leg.replica.as_str()),
+            "dirty_regions": meta.map(|meta| BASE64.encode(meta.inherited.to_bytes())),
             "served_epoch": meta.and_then(|meta| meta.served).map(|epoch| epoch.0),
             "reverted": meta.is_some_and(|meta| meta.reverted),
             "outdated": meta.is_some_and(|meta| meta.outdated), "flushed": params.flushed,
@@ -265,7 +265,7 @@ impl Volume {
         if mirror["rollbacks"].as_object().is_some_and(|found| !found.is_empty()) {
             self.false_alarm.replace(Some(format!("{} reports a rollback: {}", serving.instance, mirror["rollbacks"])));
         }
-        let ours = mirror["config"]["engine_instance"] == json!(serving.instance);
+        let ours = mirror["config"]["engine_incarnation"] == json!(serving.instance);
         (ours && mirror["state"] != json!("stopped")).then_some(mirror)
     }
 
@@ -273,8 +273,8 @@ impl Volume {
     pub async fn serve_swaps(&self, serving: Serving) {
         let mut answered = None;
         while let Some(mirror) = self.state(&serving).await {
-            let pending = &mirror["pending_swap"];
-            match pending["swap"].as_u64() {
+            let pending = &mirror["pending_update"];
+            match pending["update"].as_u64() {
                 Some(swap) if answered != Some(swap) => {
                     answered = Some(swap);
                     if let Err(error) = self.swap(&serving, &mirror, pending).await {
@@ -294,7 +294,7 @@ impl Volume {
         }
         self.site.tell(|| format!("{} asks for {}", serving.instance, pending["reason"]));
         let outcome = self.arbiter.swap(&self.core, &self.site, serving.machine, (&expect, &next)).await;
-        let mut answer = json!({ "name": MIRROR, "swap": pending["swap"], "outcome": "committed" });
+        let mut answer = json!({ "name": MIRROR, "update": pending["update"], "outcome": "committed" });
         match outcome {
             SwapOutcome::Committed => {}
             SwapOutcome::Unknown => answer["outcome"] = json!("unknown"),
@@ -303,7 +303,7 @@ impl Volume {
                 answer["config"] = json!(ConfigJson::of(&current, BLOCK_BYTES as u32));
             }
         }
-        let answered = self.call(serving.machine, "addax_mirror_swap_answer", answer).await;
+        let answered = self.call(serving.machine, "addax_mirror_complete_update", answer).await;
         answered.map(drop).map_err(|e| words(&e))
     }
 
@@ -336,7 +336,7 @@ impl Volume {
             let facts = self.promote(who, &id).await.map_err(|e| e.to_string())?;
             let device = controller(there, serving.epoch);
             let leg = json!({ "name": MIRROR, "replica": name(there), "bdev_name": format!("{device}n1"),
-                "meta_bdev_name": format!("{device}n2"), "local": there == serving.machine, "instance": facts.instance });
+                "meta_bdev_name": format!("{device}n2"), "local": there == serving.machine, "boot_id": facts.instance });
             return self.call(serving.machine, "addax_mirror_add_leg", leg).await.map(drop).map_err(|e| words(&e));
         };
         let run = self.site.process(there).map(|p| p.run);
@@ -345,8 +345,8 @@ impl Volume {
         }
         // Its engine was started anew and lets nobody in. What the mirror is to know comes before the promote (rule 1).
         let instance = replica.instance(&self.site);
-        let told = json!({ "name": MIRROR, "replica": name(there), "instance": instance });
-        self.call(serving.machine, "addax_mirror_set_instance", told).await.map_err(|e| words(&e))?;
+        let told = json!({ "name": MIRROR, "replica": name(there), "boot_id": instance });
+        self.call(serving.machine, "addax_mirror_set_boot_id", told).await.map_err(|e| words(&e))?;
         replica.promote(&self.core, &self.site, who).await.map_err(|e| e.to_string())?;
         self.runs.borrow_mut().extend(run.map(|run| (there, run)));
         // Refused until now, it would wait for its whole delay, which is longer than the mirror's grace.

@@ -63,12 +63,12 @@ impl Scene {
         let port = free_port()?;
         b.export("Db", REPLICA, port)?;
         let inherited = vec![0u8; usize::try_from((SIZE >> 20).div_ceil(8))?];
-        let config = json!({"lineage": "l", "epoch": 1, "engine_instance": "e", "config_number": 1, "in_sync": ["a"],
+        let config = json!({"lineage": "l", "epoch": 1, "engine_incarnation": "e", "config_number": 1, "in_sync": ["a"],
             "rebuilding": [], "min_in_sync": 1, "size": SIZE});
         let leg = json!({"replica": "a", "bdev_name": "Da", "meta_bdev_name": "Ta", "local": true});
         let request = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c09", "volume": "v",
             "block_size": BLOCK, "size_bytes": SIZE, "config": config, "legs": [leg], "served_epoch": 0,
-            "inherited": BASE64.encode(&inherited)});
+            "dirty_regions": BASE64.encode(&inherited)});
         a.rpc("addax_mirror_create", request)?;
         let volume = a.export("V", VOLUME, free_port()?)?;
         Ok(Self { a, b, port, volume, seen: 0 })
@@ -87,9 +87,9 @@ impl Scene {
             let answer = self.a.rpc("addax_wait_events", json!({"after": self.seen, "timeout_ms": 20}))?;
             for event in answer["events"].as_array().context("no events")? {
                 self.seen = event["seq"].as_u64().context("an event without a number")?;
-                if event["type"] == "swap" {
-                    let answer = json!({"name": "V", "swap": event["swap"], "outcome": "committed"});
-                    self.a.rpc("addax_mirror_swap_answer", answer)?;
+                if event["type"] == "membership_update" {
+                    let answer = json!({"name": "V", "update": event["update"], "outcome": "committed"});
+                    self.a.rpc("addax_mirror_complete_update", answer)?;
                 }
             }
         }

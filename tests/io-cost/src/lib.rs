@@ -149,11 +149,11 @@ impl Step {
         let meta = |name: &str| bits.then(|| meta_of(name));
         let legs = MEMBERS
             .map(|name| json!({ "replica": name, "bdev_name": name, "meta_bdev_name": meta(name), "local": true }));
-        let config = json!({ "lineage": "step", "epoch": 1, "engine_instance": "step", "config_number": 1,
+        let config = json!({ "lineage": "step", "epoch": 1, "engine_incarnation": "step", "config_number": 1,
             "in_sync": MEMBERS, "rebuilding": [], "min_in_sync": 1, "size": 65536 * 512, "clean": true });
         // One bit for each of 32 regions: nothing is inherited.
         let inherited = bits.then_some("AAAAAA==");
-        let params = json!({ "inherited": inherited, "options": { "checksums": checksums },
+        let params = json!({ "dirty_regions": inherited, "options": { "checksums": checksums },
             "name": "d", "uuid": "0b4f5c3e-5a0e-4a43-9c5d-2f6a3f0e7d11", "volume": "step",
             "block_size": 512, "size_bytes": 65536 * 512, "config": config, "legs": legs });
         self.rpc("addax_mirror_create", params)

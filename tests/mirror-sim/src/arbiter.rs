@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mirror_core::opener::recover::{
     AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, may_delete, recover,
 };
-use mirror_core::{Config, ConfigVersion, EngineInstance, Epoch, Lineage, ReplicaId, SwapOutcome};
+use mirror_core::{Config, ConfigVersion, EngineIncarnation, Epoch, Lineage, ReplicaId, SwapOutcome};
 
 use crate::faults::MS;
 use crate::model_bug::ModelBug;
@@ -68,7 +68,7 @@ impl Arbiter {
 
     /// Merges the checkpoints of an engine into the record, if that is still the engine's; false is no answer.
     pub(crate) fn record_checkpoints(&mut self, of: &Config) -> bool {
-        if !self.hold && self.record.engine_instance == of.engine_instance {
+        if !self.hold && self.record.engine_incarnation == of.engine_incarnation {
             self.record.keep_checkpoints(of);
         }
         !self.hold
@@ -113,7 +113,7 @@ impl World {
         if !self.arbiter.hold {
             return;
         }
-        let author: EngineInstance = name(EngineInstance::new(&format!("recovery-{}", self.arbiter.recoveries)));
+        let author: EngineIncarnation = name(EngineIncarnation::new(&format!("recovery-{}", self.arbiter.recoveries)));
         let epoch = fence_epoch(self.replicas.iter().map(|r| r.epoch).chain([self.arbiter.record.epoch]));
         let mut replicas = BTreeMap::new();
         for r in 0..REPLICAS {
@@ -164,7 +164,7 @@ impl World {
         }
     }
 
-    fn fence_and_read(&mut self, r: usize, epoch: Epoch, author: &EngineInstance) -> Report {
+    fn fence_and_read(&mut self, r: usize, epoch: Epoch, author: &EngineIncarnation) -> Report {
         if !self.replicas[r].up {
             return Report::Unread;
         }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mirror_core::{
-    Action, Checkpoint, Checkpoints, Config, ConfigNumber, EngineInstance, Epoch, Event as CoreEvent, HostId, Input,
+    Action, Checkpoint, Checkpoints, Config, ConfigNumber, EngineIncarnation, Epoch, Event as CoreEvent, HostId, Input,
     IoId, LegError, LegId, MetaOp, MetaUnreadable, Mirror, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits,
     Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, SwapReason, VolumeId,
 };
@@ -44,9 +44,9 @@ pub(crate) struct Node {
     pub(crate) clock_stood: u64,
     pub(crate) inbox: VecDeque<ToEngine>,
     /// Engines of this node that have ended when the next one starts here, with all before them (rule 16).
-    dead: BTreeSet<EngineInstance>,
+    dead: BTreeSet<EngineIncarnation>,
     /// All engines that were started here.
-    instances: BTreeSet<EngineInstance>,
+    instances: BTreeSet<EngineIncarnation>,
     /// The record of the last core that stopped or closed here.
     previous: Option<Config>,
 }
@@ -106,7 +106,7 @@ struct Rpc {
 pub(crate) struct Process {
     me: EngineRef,
     pub(crate) job: Job,
-    instance: EngineInstance,
+    instance: EngineIncarnation,
     pub(crate) epoch: Epoch,
     pub(crate) legs: BTreeMap<LegId, LegState>,
     /// Instances of replicas as of their last promote or session.
@@ -157,7 +157,7 @@ impl Process {
         matches!(self.job, Job::Serving(_))
     }
 
-    pub(crate) fn instance(&self) -> &EngineInstance {
+    pub(crate) fn instance(&self) -> &EngineIncarnation {
         &self.instance
     }
 
@@ -190,7 +190,7 @@ impl World {
     pub(crate) fn start_engine(&mut self, node: usize) -> EngineRef {
         let inc = self.fresh_id();
         let me = EngineRef { node, inc };
-        let instance = name(EngineInstance::new(&format!("e{node}-{inc}")));
+        let instance = name(EngineIncarnation::new(&format!("e{node}-{inc}")));
         self.nodes[node].instances.insert(instance.clone());
         self.trace(|| format!("engine {instance} starts"));
         let options = Options {
@@ -227,7 +227,7 @@ impl World {
         let opener = Opener::new(OpenerParams {
             volume: name(VolumeId::new("v1")),
             block_size: 512,
-            engine_instance: instance.clone(),
+            engine_incarnation: instance.clone(),
             lineage: None,
             local: [replica_id(node)].into(),
             dead_engines: self.dead_engines(node),
@@ -277,7 +277,7 @@ impl World {
     }
 
     /// What the agent of a node knows when it starts another engine there, whose predecessor is dead then.
-    fn dead_engines(&self, node: usize) -> BTreeSet<EngineInstance> {
+    fn dead_engines(&self, node: usize) -> BTreeSet<EngineIncarnation> {
         let node = &self.nodes[node];
         if self.breaks(ModelBug::Rule16LastOwnerDead) { node.instances.clone() } else { node.dead.clone() }
     }

@@ -150,7 +150,7 @@ impl World {
         let Some(process) = self.process_ref(me) else { return false };
         let Job::Serving(core) = &process.job else { return false };
         let (mine, record) = (core.config(), &self.arbiter.record);
-        !self.arbiter.hold && mine.epoch == record.epoch && mine.engine_instance == record.engine_instance
+        !self.arbiter.hold && mine.epoch == record.epoch && mine.engine_incarnation == record.engine_incarnation
     }
 
     /// An engine serves the volume by this record.

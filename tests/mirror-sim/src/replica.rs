@@ -9,7 +9,7 @@ use std::sync::Arc;
 use mirror_core::format::{
     Geometry, META_BLOCK_BYTES, RegionBits, SUPERBLOCK_SLOTS, Superblock, decode_bits, newest_superblock,
 };
-use mirror_core::{Checkpoint, EngineInstance, Epoch, HeadId, LegError, MetaOp, Op, ReplicaFacts, SnapshotId};
+use mirror_core::{Checkpoint, EngineIncarnation, Epoch, HeadId, LegError, MetaOp, Op, ReplicaFacts, SnapshotId};
 
 use crate::disk::Disk;
 use crate::model_bug::ModelBug;
@@ -73,7 +73,7 @@ pub(crate) struct Replica {
     /// Regions written since the last flush.
     pub(crate) unflushed: BTreeSet<u32>,
     pub(crate) epoch: Epoch,
-    pub(crate) instance: Option<EngineInstance>,
+    pub(crate) instance: Option<EngineIncarnation>,
     /// The highest epoch it ever admitted, whatever it remembers; for the check alone.
     pub(crate) admitted_max: Epoch,
     /// Promoted since the last start.
@@ -126,7 +126,7 @@ impl Replica {
     }
 
     /// Raises the epoch, or accepts the same engine again; ends the session that there is.
-    pub(crate) fn admit(&mut self, epoch: Epoch, instance: &EngineInstance) -> Admission {
+    pub(crate) fn admit(&mut self, epoch: Epoch, instance: &EngineIncarnation) -> Admission {
         let same = epoch == self.epoch && self.instance.as_ref() == Some(instance);
         if epoch < self.epoch || (epoch == self.epoch && !same) {
             return Admission::Fenced;

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use mirror_core::format::Superblock;
 use mirror_core::ops::heads::{Over, Spare, change_over, may_go};
 use mirror_core::{
-    Checkpoint, Config, EngineInstance, Epoch, Head, HeadId, Input, ReplicaId, RevertError, SnapshotId, TreeVersion,
+    Checkpoint, Config, EngineIncarnation, Epoch, Head, HeadId, Input, ReplicaId, RevertError, SnapshotId, TreeVersion,
 };
 
 use crate::disk::Disk;
@@ -211,7 +211,7 @@ impl World {
         r: usize,
         from: EngineRef,
         head: &Head,
-        (epoch, instance): (Epoch, EngineInstance),
+        (epoch, instance): (Epoch, EngineIncarnation),
     ) {
         let (now, at_once) = (self.now, self.breaks(ModelBug::Rule19RevertAtOnce));
         let replica = &mut self.replicas[r];

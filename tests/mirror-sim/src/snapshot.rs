@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mirror_core::{Config, EngineInstance, Epoch, Input, ReplicaId, SnapshotError, SnapshotId, TreeVersion};
+use mirror_core::{Config, EngineIncarnation, Epoch, Input, ReplicaId, SnapshotError, SnapshotId, TreeVersion};
 
 use crate::engine::Job;
 use crate::faults::MS;
@@ -147,7 +147,7 @@ impl World {
         r: usize,
         from: EngineRef,
         id: SnapshotId,
-        (epoch, instance): (Epoch, EngineInstance),
+        (epoch, instance): (Epoch, EngineIncarnation),
     ) {
         let now = self.now;
         let replica = &mut self.replicas[r];

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::sync::Arc;
 
 use mirror_core::{
-    Checkpoints, Config, ConfigNumber, ConfigVersion, EngineInstance, Epoch, Head, HeadId, HostId, HostResult, IoId,
+    Checkpoints, Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, HeadId, HostId, HostResult, IoId,
     LegError, LegId, Lineage, MetaOp, Op, RaisedInVain, ReplicaFacts, ReplicaId, SnapshotId, SwapId, SwapOutcome,
 };
 
@@ -172,7 +172,7 @@ pub(crate) enum ToReplica {
         rpc: u64,
         conn: Option<ConnId>,
         epoch: Epoch,
-        instance: EngineInstance,
+        instance: EngineIncarnation,
         serve: Serve,
     },
     Io {
@@ -199,12 +199,12 @@ pub(crate) enum ToReplica {
     Snapshot {
         id: SnapshotId,
         epoch: Epoch,
-        instance: EngineInstance,
+        instance: EngineIncarnation,
     },
     Prepare {
         head: Head,
         epoch: Epoch,
-        instance: EngineInstance,
+        instance: EngineIncarnation,
     },
 }
 
@@ -482,7 +482,7 @@ impl World {
         let record = Config {
             lineage: name(Lineage::new("l1")),
             epoch: Epoch(0),
-            engine_instance: name(EngineInstance::new("none")),
+            engine_incarnation: name(EngineIncarnation::new("none")),
             config_number: ConfigNumber(1),
             in_sync: (0..REPLICAS).map(replica_id).collect(),
             rebuilding: BTreeSet::new(),
@@ -745,7 +745,7 @@ impl World {
     }
 
     /// Promotes a replica for the recovery: older sessions end.
-    pub(crate) fn fence(&mut self, r: usize, epoch: Epoch, author: &EngineInstance) {
+    pub(crate) fn fence(&mut self, r: usize, epoch: Epoch, author: &EngineIncarnation) {
         let old = self.replicas[r].session;
         if self.replicas[r].admit(epoch, author) == Admission::Draining {
             self.replicas[r].admitted_max = self.replicas[r].admitted_max.max(epoch);

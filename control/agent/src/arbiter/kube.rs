@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use addax_api::access::Reservations;
-use addax_api::recovery::{self, RecoveryAccount, RecoveryOutcome};
+use addax_api::recovery::{self, RecoveryHistoryEntry, RecoveryOutcome};
 use addax_api::{NAMESPACE, Volume, VolumeConfig, VolumeStatus};
 use serde_json::json;
 
@@ -211,7 +211,7 @@ fn put_conclusion(
     history: &History,
     conclusion: &Conclusion,
 ) -> Result<(), serde_json::Error> {
-    let mut accounts: Vec<RecoveryAccount> = history.accounts.clone();
+    let mut accounts: Vec<RecoveryHistoryEntry> = history.accounts.clone();
     recovery::append(&mut accounts, conclusion.account.clone());
     let config = serde_json::to_value(keep_order(object, config_to_record(&conclusion.config)))?;
     if !object.data["status"].is_object() {
@@ -220,9 +220,9 @@ fn put_conclusion(
     let status = &mut object.data["status"];
     status["config"] = config;
     status["recoveries"] = serde_json::to_value(accounts)?;
-    status["discarded"] = serde_json::to_value(conclusion.set_aside(&history.discarded))?;
+    status["quarantined"] = serde_json::to_value(conclusion.set_aside(&history.quarantined))?;
     if let Some(status) = status.as_object_mut() {
-        status.remove("recordInDoubt");
+        status.remove("staleRecord");
     }
     if status["recoveryGeneration"].as_u64().unwrap_or(0) < u64::from(conclusion.generation) {
         status["recoveryGeneration"] = json!(conclusion.generation);
@@ -243,7 +243,7 @@ fn history_of(volume: &str, object: &DynamicObject) -> Result<History, RecordErr
     };
     let record = status.config.as_ref().map(record_to_config).transpose();
     let record = record.map_err(|error| unreadable(error.to_string()))?;
-    Ok(History { record, accounts: status.recoveries, discarded: status.discarded })
+    Ok(History { record, accounts: status.recoveries, quarantined: status.quarantined })
 }
 
 /// The API compares the sets as lists: a set that does not change keeps the order that it has there.
@@ -324,7 +324,7 @@ impl Arbiter for KubeArbiter {
         let attempts = async move {
             loop {
                 let Ok((mut object, record)) = self.get(volume).await else { return Concluded::Unknown };
-                if record.engine_instance.as_str() != instance {
+                if record.engine_incarnation.as_str() != instance {
                     return Concluded::Refused;
                 }
                 object.data["status"]["reservations"] = json!(next);
@@ -396,7 +396,7 @@ mod tests {
         let record = VolumeConfig {
             lineage: "l".to_owned(),
             epoch: 1,
-            engine_instance: "e".to_owned(),
+            engine_incarnation: "e".to_owned(),
             config_number: 1,
             in_sync: vec!["b".to_owned(), "a".to_owned()],
             rebuilding: Vec::new(),
@@ -433,7 +433,7 @@ mod tests {
         // An epoch alone: the sets stay as they are, order included, or the API would refuse it.
         let mut raised = base.clone();
         raised.epoch = base.epoch.next();
-        raised.engine_instance = mirror_core::EngineInstance::new("e2").unwrap();
+        raised.engine_incarnation = mirror_core::EngineIncarnation::new("e2").unwrap();
         assert_eq!(world.arbiter.swap("v", &base.version(), &raised).await, SwapOutcome::Committed);
         assert_eq!(world.config().await.in_sync, ["b", "a"]);
         let next = next(&raised);
@@ -454,7 +454,10 @@ mod tests {
         assert_eq!(world.arbiter.put_reservations("v", "of-before", &kept).await, Concluded::Refused);
         assert_eq!(world.arbiter.reservations("v").await.unwrap(), Reservations::default());
         world.faults.lock().unwrap().extend([Outcome::Conflict]);
-        assert_eq!(world.arbiter.put_reservations("v", record.engine_instance.as_str(), &kept).await, Concluded::Done);
+        assert_eq!(
+            world.arbiter.put_reservations("v", record.engine_incarnation.as_str(), &kept).await,
+            Concluded::Done
+        );
         assert_eq!(world.arbiter.reservations("v").await.unwrap(), kept);
         assert_eq!(world.arbiter.read("v").await.unwrap(), record);
         world.api.shutdown().await;
@@ -498,7 +501,7 @@ mod tests {
     }
 
     fn conclusion(config: Config, id: &str) -> Conclusion {
-        let account = RecoveryAccount {
+        let account = RecoveryHistoryEntry {
             id: id.to_owned(),
             action: recovery::RecoveryAction::ForceOpen,
             outcome: RecoveryOutcome::Done,
@@ -507,8 +510,8 @@ mod tests {
             at: addax_api::Time(jiff::Timestamp::now()),
             from: None,
             to: None,
-            discarded: vec!["a".to_owned(), "b".to_owned()],
-            told: false,
+            quarantined: vec!["a".to_owned(), "b".to_owned()],
+            event_emitted: false,
         };
         Conclusion { config, account, generation: 2 }
     }
@@ -517,7 +520,7 @@ mod tests {
     async fn a_conclusion_changes_record_account_and_what_is_set_aside_at_once_and_only_once() {
         let world = world().await;
         let base = world.arbiter.read("v").await.unwrap();
-        let doubt = json!({"status": {"recordInDoubt": true, "state": "detached"}});
+        let doubt = json!({"status": {"staleRecord": true, "state": "detached"}});
         world.volumes.patch_status("v", &PatchParams::default(), &Patch::Merge(&doubt)).await.unwrap();
         let mut forced = base.clone();
         forced.lineage = mirror_core::Lineage::new("l2").unwrap();
@@ -531,15 +534,17 @@ mod tests {
         assert_eq!(world.arbiter.conclude("v", Some(&expect), &conclusion).await, Concluded::Done);
         let status = world.volumes.get("v").await.unwrap().status.unwrap();
         assert_eq!(record_to_config(status.config.as_ref().unwrap()).unwrap(), forced);
-        assert_eq!((status.recoveries.len(), status.recovery_generation, status.record_in_doubt), (1, 2, false));
-        let aside: Vec<&str> = status.discarded.iter().map(|aside| aside.replica.as_str()).collect();
+        assert_eq!((status.recoveries.len(), status.recovery_generation, status.stale_record), (1, 2, false));
+        let aside: Vec<&str> = status.quarantined.iter().map(|aside| aside.replica.as_str()).collect();
         assert_eq!((aside, status.state), (vec!["a", "b"], VolumeState::Detached));
         // Another one on the old record, and one that a manager has refused meanwhile.
-        let late =
-            Conclusion { account: RecoveryAccount { id: "r2".to_owned(), ..conclusion.account.clone() }, ..conclusion };
+        let late = Conclusion {
+            account: RecoveryHistoryEntry { id: "r2".to_owned(), ..conclusion.account.clone() },
+            ..conclusion
+        };
         assert_eq!(world.arbiter.conclude("v", Some(&expect), &late).await, Concluded::Refused);
         let mut account = late.account.clone();
-        account.outcome = RecoveryOutcome::Refused;
+        account.outcome = RecoveryOutcome::Rejected;
         let refused = json!({"status": {"recoveries": [account]}});
         world.volumes.patch_status("v", &PatchParams::default(), &Patch::Merge(&refused)).await.unwrap();
         assert_eq!(world.arbiter.conclude("v", Some(&forced.version()), &late).await, Concluded::Refused);
@@ -559,7 +564,7 @@ mod tests {
         let history = world.arbiter.read_history("w").await.unwrap();
         assert_eq!((history.record, history.accounts.len()), (Some(config), 1));
         // Members are not set aside.
-        assert!(history.discarded.is_empty());
+        assert!(history.quarantined.is_empty());
         assert_eq!(world.arbiter.conclude("v", None, &conclusion).await, Concluded::Refused);
         assert_eq!(world.arbiter.read_history("x").await, Err(RecordError::NotFound));
         world.api.shutdown().await;

@@ -29,7 +29,7 @@ pub use record::{
 use std::time::Duration;
 
 use addax_api::access::Reservations;
-use addax_api::recovery::{DiscardedReplica, RecoveryAccount};
+use addax_api::recovery::{QuarantinedReplica, RecoveryHistoryEntry};
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
 
@@ -82,9 +82,9 @@ pub struct History {
     /// The record.
     pub record: Option<Config>,
     /// Accounts of what operators did, the newest last.
-    pub accounts: Vec<RecoveryAccount>,
+    pub accounts: Vec<RecoveryHistoryEntry>,
     /// Replicas that were set aside.
-    pub discarded: Vec<DiscardedReplica>,
+    pub quarantined: Vec<QuarantinedReplica>,
 }
 
 /// What a recovery has come to.
@@ -93,7 +93,7 @@ pub struct Conclusion {
     /// The record from now on.
     pub config: Config,
     /// Its account.
-    pub account: RecoveryAccount,
+    pub account: RecoveryHistoryEntry,
     /// Of the hold that ends by it.
     pub generation: u32,
 }
@@ -111,16 +111,16 @@ pub enum Concluded {
 
 impl Conclusion {
     /// Who is set aside afterwards: those that were and those that are now, without the members.
-    pub(crate) fn set_aside(&self, before: &[DiscardedReplica]) -> Vec<DiscardedReplica> {
+    pub(crate) fn set_aside(&self, before: &[QuarantinedReplica]) -> Vec<QuarantinedReplica> {
         let named = |replica: &str| {
             let sets = self.config.in_sync.iter().chain(&self.config.rebuilding);
             sets.into_iter().any(|name| name.as_str() == replica)
         };
-        let mut all: Vec<DiscardedReplica> = before.iter().filter(|old| !named(&old.replica)).cloned().collect();
-        for replica in self.account.discarded.iter().filter(|replica| !named(replica)) {
+        let mut all: Vec<QuarantinedReplica> = before.iter().filter(|old| !named(&old.replica)).cloned().collect();
+        for replica in self.account.quarantined.iter().filter(|replica| !named(replica)) {
             if !all.iter().any(|old| old.replica == *replica) {
                 let (at, by) = (self.account.at.clone(), self.account.id.clone());
-                all.push(DiscardedReplica { replica: replica.clone(), at, by, purging: false });
+                all.push(QuarantinedReplica { replica: replica.clone(), at, by, purging: false });
             }
         }
         all
@@ -154,7 +154,7 @@ pub(crate) fn judge(current: &Config, expect: &ConfigVersion, next: &Config) -> 
 
 /// Compares the record with that of an engine whose checkpoints are to be recorded.
 pub(crate) fn judge_checkpoints(current: &Config, of: &Config) -> Judgement {
-    if current.engine_instance != of.engine_instance {
+    if current.engine_incarnation != of.engine_incarnation {
         return Judgement::Refuse;
     }
     let mut next = current.clone();

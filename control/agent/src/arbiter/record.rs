@@ -7,7 +7,7 @@
 
 use addax_proto::engine_v1 as pb;
 use mirror_core::{
-    Checkpoint, Config, ConfigNumber, EngineInstance, Epoch, Head, HeadId, LastSnapshot, Lineage, ReplicaId,
+    Checkpoint, Config, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, LastSnapshot, Lineage, ReplicaId,
     SnapshotId, Tree, TreeVersion,
 };
 
@@ -66,7 +66,7 @@ fn tree(snapshots: &SnapshotTree) -> Result<Tree, RecordParseError> {
     };
     let head = match snapshots.head.as_str() {
         "" => None,
-        id => Some(Head { id: HeadId::new(id)?, of: SnapshotId::new(&snapshots.head_of)? }),
+        id => Some(Head { id: HeadId::new(id)?, of: SnapshotId::new(&snapshots.head_parent)? }),
     };
     Ok(Tree { version: TreeVersion(snapshots.version), last, head })
 }
@@ -78,7 +78,7 @@ fn snapshots(tree: &Tree) -> SnapshotTree {
         last: last.map(|last| last.id.to_string()).unwrap_or_default(),
         replicas: last.map(|last| names(&last.replicas)).unwrap_or_default(),
         head: tree.head.as_ref().map(|head| head.id.to_string()).unwrap_or_default(),
-        head_of: tree.head.as_ref().map(|head| head.of.to_string()).unwrap_or_default(),
+        head_parent: tree.head.as_ref().map(|head| head.of.to_string()).unwrap_or_default(),
     }
 }
 
@@ -89,12 +89,12 @@ fn snapshots(tree: &Tree) -> SnapshotTree {
 pub fn record_to_config(record: &VolumeConfig) -> Result<Config, RecordParseError> {
     let size = u64::try_from(record.size).ok().filter(|size| *size > 0 && size.is_multiple_of(u64::from(BLOCK_SIZE)));
     let size = size.ok_or(RecordParseError::Size(record.size))?;
-    let instance = if record.engine_instance.is_empty() { NO_ENGINE } else { &record.engine_instance };
+    let instance = if record.engine_incarnation.is_empty() { NO_ENGINE } else { &record.engine_incarnation };
     let checkpoint = |(replica, at): (&String, &_)| Ok((ReplicaId::new(replica)?, checkpoint_from_api(*at)));
     let config = Config {
         lineage: Lineage::new(&record.lineage)?,
         epoch: Epoch(record.epoch),
-        engine_instance: EngineInstance::new(instance)?,
+        engine_incarnation: EngineIncarnation::new(instance)?,
         config_number: ConfigNumber(record.config_number),
         in_sync: replicas(&record.in_sync)?,
         rebuilding: replicas(&record.rebuilding)?,
@@ -110,11 +110,11 @@ pub fn record_to_config(record: &VolumeConfig) -> Result<Config, RecordParseErro
 
 /// Writes the API's record.
 pub fn config_to_record(config: &Config) -> VolumeConfig {
-    let instance = config.engine_instance.as_str();
+    let instance = config.engine_incarnation.as_str();
     VolumeConfig {
         lineage: config.lineage.as_str().to_owned(),
         epoch: config.epoch.0,
-        engine_instance: if instance == NO_ENGINE { String::new() } else { instance.to_owned() },
+        engine_incarnation: if instance == NO_ENGINE { String::new() } else { instance.to_owned() },
         config_number: config.config_number.0,
         in_sync: names(&config.in_sync),
         rebuilding: names(&config.rebuilding),
@@ -131,7 +131,7 @@ pub fn config_to_mirror(config: &Config) -> MirrorConfig {
     MirrorConfig {
         lineage: config.lineage.as_str().to_owned(),
         epoch: config.epoch.0,
-        engine_instance: config.engine_instance.as_str().to_owned(),
+        engine_incarnation: config.engine_incarnation.as_str().to_owned(),
         config_number: config.config_number.0,
         in_sync: names(&config.in_sync),
         rebuilding: names(&config.rebuilding),
@@ -151,7 +151,7 @@ pub fn mirror_to_config(mirror: &MirrorConfig) -> Result<Config, RecordParseErro
     record_to_config(&VolumeConfig {
         lineage: mirror.lineage.clone(),
         epoch: mirror.epoch,
-        engine_instance: mirror.engine_instance.clone(),
+        engine_incarnation: mirror.engine_incarnation.clone(),
         config_number: mirror.config_number,
         in_sync: mirror.in_sync.clone(),
         rebuilding: mirror.rebuilding.clone(),
@@ -179,7 +179,7 @@ mod tests {
         VolumeConfig {
             lineage: "l".to_owned(),
             epoch: 3,
-            engine_instance: String::new(),
+            engine_incarnation: String::new(),
             config_number: 9,
             in_sync: vec!["a".to_owned(), "b".to_owned()],
             rebuilding: vec!["c".to_owned()],
@@ -191,7 +191,7 @@ mod tests {
                 last: "s".to_owned(),
                 replicas: vec!["a".to_owned()],
                 head: "h".to_owned(),
-                head_of: "t".to_owned(),
+                head_parent: "t".to_owned(),
             },
             checkpoints: [("a".to_owned(), api::Checkpoint { epoch: 3, sequence: 5 })].into(),
         }
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn all_spellings_read_back() {
         for instance in ["", "e-1"] {
-            let record = VolumeConfig { engine_instance: instance.to_owned(), ..record() };
+            let record = VolumeConfig { engine_incarnation: instance.to_owned(), ..record() };
             let config = record_to_config(&record).unwrap();
             assert_eq!(config.size_blocks, 256);
             assert_eq!(config_to_record(&config), record);

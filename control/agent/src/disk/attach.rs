@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::node::{DISK_DUPLICATE, DISK_FAILED, DISK_FOUND};
+use addax_api::reason::DiskReason;
 use uuid::Uuid;
 
 use super::probe::{self, Content, ProbeError, Store};
@@ -57,23 +57,23 @@ impl From<Away> for Refusal {
 
 impl From<RpcError> for Refusal {
     fn from(error: RpcError) -> Self {
-        Away::passing("DataPlaneFailed", error).into()
+        Away::passing(DiskReason::DataPlaneFailed, error).into()
     }
 }
 
 impl From<AgentError> for Refusal {
     fn from(error: AgentError) -> Self {
-        Away::passing("AgentFailed", error).into()
+        Away::passing(DiskReason::AgentFailed, error).into()
     }
 }
 
 impl From<ProbeError> for Refusal {
     fn from(error: ProbeError) -> Self {
         let reason = match &error {
-            ProbeError::Missing(_) => "DeviceMissing",
-            ProbeError::WrongKind { .. } => "WrongKind",
-            ProbeError::InUse(_) => "DeviceInUse",
-            ProbeError::Io { .. } => DISK_FAILED,
+            ProbeError::Missing(_) => DiskReason::DeviceMissing,
+            ProbeError::WrongKind { .. } => DiskReason::WrongKind,
+            ProbeError::InUse(_) => DiskReason::DeviceInUse,
+            ProbeError::Io { .. } => DiskReason::DeviceFailed,
         };
         Away::lasting(reason, error).into()
     }
@@ -134,7 +134,7 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
     match seen {
         Seen::Local(Content::Empty) if wish.create => Verdict::Form { wipe: false },
         Seen::Local(Content::Empty) => {
-            refuse("NoLvstore", "it is empty: there is no lvstore to import".to_owned(), String::new())
+            refuse(DiskReason::NoLvstore, "it is empty: there is no lvstore to import".to_owned(), String::new())
         }
         Seen::Local(Content::Blobstore { fingerprint, .. } | Content::Other { fingerprint, .. })
             if may_erase(&fingerprint) =>
@@ -142,13 +142,16 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
             Verdict::Form { wipe: true }
         }
         Seen::Local(Content::Other { what, fingerprint }) => {
-            refuse("NotEmpty", format!("it holds {what}; only an empty device is formatted"), fingerprint)
+            refuse(DiskReason::NotEmpty, format!("it holds {what}; only an empty device is formatted"), fingerprint)
         }
         Seen::Local(Content::Blobstore { store: Store::Named(names), fingerprint }) => {
             match judge_store(record, device, names.uuid, &names.name, fingerprint) {
                 Verdict::Open { uuid, name } if begun(record, device) != Some(name.as_str()) => {
                     let text = format!("it holds the lvstore '{name}' ({uuid}), which is used once it is asked for");
-                    Verdict::Refuse(Refusal { found: Some(uuid), ..Away::lasting(DISK_FOUND, text).into() })
+                    Verdict::Refuse(Refusal {
+                        found: Some(uuid),
+                        ..Away::lasting(DiskReason::LvstoreFound, text).into()
+                    })
                 }
                 verdict => verdict,
             }
@@ -157,15 +160,17 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
         Seen::Local(Content::Blobstore { store: Store::Unfinished, .. }) if is_begun_here && wish.create => {
             Verdict::Form { wipe: true }
         }
-        Seen::Local(Content::Blobstore { fingerprint, .. }) => {
-            refuse("Damaged", "it holds a blobstore that cannot be opened as an lvstore".to_owned(), fingerprint)
-        }
+        Seen::Local(Content::Blobstore { fingerprint, .. }) => refuse(
+            DiskReason::Corrupted,
+            "it holds a blobstore that cannot be opened as an lvstore".to_owned(),
+            fingerprint,
+        ),
         // What the data plane has open cannot be erased under it, so there is no fingerprint to permit it.
         Seen::Remote { store: Some(store), .. } => judge_store(record, device, store.uuid, &store.name, String::new()),
         Seen::Remote { store: None, fingerprint } if may_erase(&fingerprint) => Verdict::Form { wipe: false },
         Seen::Remote { store: None, fingerprint } => {
             let text = "it holds no lvstore, and whether it is empty cannot be seen by this data plane".to_owned();
-            refuse("ContentUnknown", text, fingerprint)
+            refuse(DiskReason::ContentUnknown, text, fingerprint)
         }
     }
 }
@@ -176,7 +181,7 @@ fn judge_store(record: &DiskRecord, device: &str, uuid: Uuid, name: &str, finger
         return Verdict::Open { uuid, name: name.to_owned() };
     }
     let text = format!("it holds the lvstore '{name}' ({uuid}): import it, or erase it");
-    Verdict::Refuse(Refusal { fingerprint, found: Some(uuid), away: Away::lasting("NotEmpty", text) })
+    Verdict::Refuse(Refusal { fingerprint, found: Some(uuid), away: Away::lasting(DiskReason::NotEmpty, text) })
 }
 
 /// Name of the lvstore whose making was begun on just this device.
@@ -269,7 +274,7 @@ impl Attach<'_> {
         match hold(&found).await {
             Ok(file) => Some(file),
             Err(refusal) => {
-                tracing::warn!(disk = %self.record.wish.name, reason = refusal.away.reason, "cannot lock the open disk");
+                tracing::warn!(disk = %self.record.wish.name, reason = %refusal.away.reason, "cannot lock the open disk");
                 blocking(move || File::open(found)).await.ok()?.ok().map(Arc::new)
             }
         }
@@ -340,7 +345,8 @@ impl Attach<'_> {
             return Ok(());
         }
         let shown = if device.is_empty() { "one without an identity" } else { device };
-        Err(Away::lasting("DeviceChanged", format!("another device is there: {shown} instead of {expected}")).into())
+        Err(Away::lasting(DiskReason::DeviceChanged, format!("another device is there: {shown} instead of {expected}"))
+            .into())
     }
 
     fn expected_store(&self) -> Result<Option<Uuid>, Refusal> {
@@ -349,7 +355,7 @@ impl Attach<'_> {
         match (recorded, wished) {
             (Some(recorded), Some(wished)) if recorded != wished => {
                 let text = format!("the node knows the lvstore {recorded} under this name, not {wished}");
-                Err(Away::lasting("DiskChanged", text).into())
+                Err(Away::lasting(DiskReason::DiskChanged, text).into())
             }
             _ => Ok(recorded.or(wished)),
         }
@@ -359,7 +365,7 @@ impl Attach<'_> {
     async fn known(&self, expected: Uuid) -> Result<Step, Refusal> {
         let changed = |what: String, found: Option<Uuid>| {
             let text = format!("it holds {what} instead of the lvstore {expected}");
-            Err(Refusal { found, ..Away::lasting("DiskChanged", text).into() })
+            Err(Refusal { found, ..Away::lasting(DiskReason::DiskChanged, text).into() })
         };
         let mut name = String::new();
         if let Some((path, _)) = self.local() {
@@ -384,16 +390,16 @@ impl Attach<'_> {
         let is_twin = |store: &&Lvstore| store.uuid == expected || store.name == name;
         if let Some(twin) = all.iter().filter(|store| store.base_bdev != base).find(is_twin) {
             let text = format!("the lvstore '{}' ({}) is open on {} already", twin.name, twin.uuid, twin.base_bdev);
-            return Err(Away::lasting(DISK_DUPLICATE, text).into());
+            return Err(Away::lasting(DiskReason::DuplicateDisk, text).into());
         }
         match self.open_store().await? {
             Some(store) if store.uuid == expected => Ok(Step::Use(store)),
             Some(store) => {
                 let text = format!("it holds the lvstore '{}' ({}) instead of {expected}", store.name, store.uuid);
-                Err(Away::lasting("DiskChanged", text).into())
+                Err(Away::lasting(DiskReason::DiskChanged, text).into())
             }
             None => {
-                let reason = if self.local().is_some() { "Damaged" } else { "DiskChanged" };
+                let reason = if self.local().is_some() { DiskReason::Corrupted } else { DiskReason::DiskChanged };
                 let text = format!("there is no lvstore that can be opened; it should have {expected}");
                 Err(Away::lasting(reason, text).into())
             }
@@ -428,7 +434,8 @@ impl Attach<'_> {
     }
 
     async fn content(&self) -> Result<Content, Refusal> {
-        let (path, block) = self.local().ok_or_else(|| Away::lasting("WrongKind", "it is not a local device"))?;
+        let (path, block) =
+            self.local().ok_or_else(|| Away::lasting(DiskReason::WrongKind, "it is not a local device"))?;
         Ok(blocking(move || probe::probe(&path, block)).await??.content)
     }
 
@@ -452,7 +459,7 @@ impl Attach<'_> {
         if self.is_open().await? {
             return Ok(());
         }
-        let path = path.to_str().ok_or_else(|| Away::lasting("WrongKind", "its path is not UTF-8"))?;
+        let path = path.to_str().ok_or_else(|| Away::lasting(DiskReason::WrongKind, "its path is not UTF-8"))?;
         let name = base_bdev(self.record);
         let place = PathBuf::from(path);
         let block_size = blocking(move || probe::block_size(&place)).await??;
@@ -461,7 +468,7 @@ impl Attach<'_> {
             blocking(move || probe::pad_file(&place, block_size)).await??;
         }
         let opened = self.plane.client.create_base_bdev(self.plane.has_uring(), &name, path, block_size).await;
-        opened.map_err(|error| Away::passing(DISK_FAILED, format!("it cannot be opened: {error}")).into())
+        opened.map_err(|error| Away::passing(DiskReason::DeviceFailed, format!("it cannot be opened: {error}")).into())
     }
 
     async fn open_store(&self) -> Result<Option<Lvstore>, Refusal> {
@@ -476,14 +483,14 @@ impl Attach<'_> {
     pub(super) async fn require_connection(&self) -> Result<(), Refusal> {
         let Place::Nvme { traddr, trsvcid, .. } = &self.record.wish.place else { return Ok(()) };
         match self.plane.client.nvme_controller_is_lost(&controller(self.record)).await? {
-            true => Err(Away::passing("Unreachable", format!("{traddr}:{trsvcid} is not connected")).into()),
+            true => Err(Away::passing(DiskReason::Unreachable, format!("{traddr}:{trsvcid} is not connected")).into()),
             false => Ok(()),
         }
     }
 
     async fn connect(&self) -> Result<String, Refusal> {
         let Place::Nvme { traddr, trsvcid, subnqn, .. } = &self.record.wish.place else {
-            return Err(Away::lasting("WrongKind", "it is not a remote namespace").into());
+            return Err(Away::lasting(DiskReason::WrongKind, "it is not a remote namespace").into());
         };
         let (client, name, bdev) = (&self.plane.client, controller(self.record), base_bdev(self.record));
         if let Some(found) = client.find_bdev(&bdev).await? {
@@ -506,12 +513,12 @@ impl Attach<'_> {
             addax_no_replay: false,
         };
         let attached = self.plane.attach(&params, &Keys::default(), CONNECT_DEADLINE).await;
-        attached.map_err(|error| Away::lasting("Unreachable", format!("{traddr}:{trsvcid}: {error}")))?;
+        attached.map_err(|error| Away::lasting(DiskReason::Unreachable, format!("{traddr}:{trsvcid}: {error}")))?;
         match client.find_bdev(&bdev).await? {
             Some(found) => Ok(found.uuid),
             None => {
                 client.bdev_nvme_detach_controller(&params.name).await?;
-                Err(Away::lasting("DeviceMissing", format!("{subnqn} has no such namespace")).into())
+                Err(Away::lasting(DiskReason::DeviceMissing, format!("{subnqn} has no such namespace")).into())
             }
         }
     }
@@ -523,7 +530,7 @@ impl Attach<'_> {
         match judge(self.record, &device, Seen::Local(self.content().await?)) {
             verdict if begun(self.record, &device).is_some() && verdict == (Verdict::Form { wipe }) => Ok(()),
             Verdict::Refuse(refusal) => Err(refusal),
-            _ => Err(Away::passing(DISK_FAILED, "it has just changed").into()),
+            _ => Err(Away::passing(DiskReason::DeviceFailed, "it has just changed").into()),
         }
     }
 
@@ -544,7 +551,7 @@ impl Attach<'_> {
         let block_size = self.block_size().await?;
         if block_size != BLOCK_SIZE {
             let text = format!("its blocks have {block_size} bytes; replicas need {BLOCK_SIZE}: it is not formatted");
-            return Err(Away::lasting("BlockSize", text).into());
+            return Err(Away::lasting(DiskReason::UnsupportedBlockSize, text).into());
         }
         let clusters = self.size().await? / CLUSTER_BYTES;
         let md_pages_per_100_clusters = md_pages_per_100_clusters(clusters);
@@ -557,9 +564,9 @@ impl Attach<'_> {
             max_bytes: self.plane.is_own().then_some(md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES),
         };
         let made = client.bdev_lvol_create_lvstore(&new).await;
-        made.map_err(|error| Away::passing("FormatFailed", format!("it cannot be formatted: {error}")))?;
+        made.map_err(|error| Away::passing(DiskReason::FormatFailed, format!("it cannot be formatted: {error}")))?;
         let store = client.lvstore_on(&base).await?;
-        store.ok_or_else(|| Away::passing("FormatFailed", "the new lvstore is not there").into())
+        store.ok_or_else(|| Away::passing(DiskReason::FormatFailed, "the new lvstore is not there").into())
     }
 
     /// Grows the lvstore to the present size of its device. Returns false if the lvstore's metadata cannot describe that size;
@@ -580,8 +587,8 @@ impl Attach<'_> {
 
     /// Reads the first page of a remote namespace; `None` if the data plane has no method for that.
     pub(super) async fn read_first_page(&self) -> Option<Result<Vec<u8>, RpcError>> {
-        let bdev = self.plane.has("addax_mirror_read_meta").then(|| base_bdev(self.record))?;
-        Some(self.plane.client.addax_mirror_read_meta(&bdev, 0, 1).await)
+        let bdev = self.plane.has("addax_mirror_read_metadata").then(|| base_bdev(self.record))?;
+        Some(self.plane.client.addax_mirror_read_metadata(&bdev, 0, 1).await)
     }
 
     /// Closes the device, and with it the lvstore.
@@ -675,7 +682,7 @@ mod tests {
             Verdict::Form { wipe: false } => "form".to_owned(),
             Verdict::Form { wipe: true } => "wipe".to_owned(),
             Verdict::Open { .. } => "open".to_owned(),
-            Verdict::Refuse(refusal) => refusal.away.reason.to_owned(),
+            Verdict::Refuse(refusal) => refusal.away.reason.to_string(),
         }
     }
 
@@ -704,18 +711,18 @@ mod tests {
             (&erase, named("theirs"), "wipe"),
             (&make, named("theirs"), "NotEmpty"),
             (&forming, named("theirs"), "NotEmpty"),
-            (&import, named("theirs"), "Found"),
+            (&import, named("theirs"), "LvstoreFound"),
             (&forming, named("mine"), "open"),
             (&no_more, named("mine"), "open"),
             (&elsewhere, named("mine"), "NotEmpty"),
             // What cannot be read is never taken for one's own.
-            (&make, blobstore(Store::Unknown), "Damaged"),
-            (&forming, blobstore(Store::Unknown), "Damaged"),
+            (&make, blobstore(Store::Unknown), "Corrupted"),
+            (&forming, blobstore(Store::Unknown), "Corrupted"),
             (&erase, blobstore(Store::Unknown), "wipe"),
-            (&make, blobstore(Store::Unfinished), "Damaged"),
+            (&make, blobstore(Store::Unfinished), "Corrupted"),
             (&forming, blobstore(Store::Unfinished), "wipe"),
-            (&elsewhere, blobstore(Store::Unfinished), "Damaged"),
-            (&no_more, blobstore(Store::Unfinished), "Damaged"),
+            (&elsewhere, blobstore(Store::Unfinished), "Corrupted"),
+            (&no_more, blobstore(Store::Unfinished), "Corrupted"),
             (&make, far(remote("theirs")), "NotEmpty"),
             (&erase, far(remote("theirs")), "NotEmpty"),
             (&import, far(remote("theirs")), "open"),

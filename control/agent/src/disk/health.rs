@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use addax_api::node::{DISK_FAILED, DISK_OVERWRITTEN, DISK_READ_ONLY, DISK_REPLACED, DISK_UNLINKED};
+use addax_api::reason::DiskReason;
 use blobstore_format::{Geometry, PAGE_SIZE, SuperBlock};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -309,19 +309,23 @@ pub(super) fn detachment(held: &File, path: &Path) -> Option<Away> {
     let ours = held.metadata().ok()?;
     let is_loop = |attribute, test: fn(&str) -> bool| !ours.is_file() && test(&block_attribute(&ours, attribute));
     let (reason, problem) = match fs::metadata(path) {
-        Ok(found) if !is_same_device(&ours, &found) => (DISK_REPLACED, "was replaced by another file or device"),
-        Err(_) => (DISK_UNLINKED, "was deleted, renamed or unmounted"),
+        Ok(found) if !is_same_device(&ours, &found) => {
+            (DiskReason::DeviceReplaced, "was replaced by another file or device")
+        }
+        Err(_) => (DiskReason::DeviceUnlinked, "was deleted, renamed or unmounted"),
         // The kernel defers the detaching of an open loop device to its last close.
-        Ok(_) if is_loop("loop/autoclear", |flag| flag == "1") => (DISK_UNLINKED, "is a loop device that was detached"),
+        Ok(_) if is_loop("loop/autoclear", |flag| flag == "1") => {
+            (DiskReason::DeviceUnlinked, "is a loop device that was detached")
+        }
         Ok(_) if is_loop("loop/backing_file", |name| name.ends_with(" (deleted)")) => {
-            (DISK_UNLINKED, "is a loop device whose backing file was deleted")
+            (DiskReason::DeviceUnlinked, "is a loop device whose backing file was deleted")
         }
         Ok(_) => return None,
     };
     Some(detached(reason, path, problem))
 }
 
-pub(super) fn detached(reason: &'static str, path: &Path, problem: &str) -> Away {
+pub(super) fn detached(reason: DiskReason, path: &Path, problem: &str) -> Away {
     let message = format!(
         "{} {problem} while the disk was in use. The disk is still open, and its replicas serve as rebuild sources. Restore \
          the path, set the new path with `addax disk set-path`, or keep the node running until the replicas have moved and then remove the disk",
@@ -390,7 +394,7 @@ pub(super) fn failed(place: &Path, cause: impl std::fmt::Display) -> Away {
         "{} failed a health check: {cause}. Check the kernel log, and repair or replace the device",
         place.display()
     );
-    Away::lasting(DISK_FAILED, message)
+    Away::lasting(DiskReason::DeviceFailed, message)
 }
 
 fn read_only(path: &Path) -> Away {
@@ -398,7 +402,7 @@ fn read_only(path: &Path) -> Away {
         "{} has become read-only. Check the kernel log, and make the device or its file system writable again",
         path.display()
     );
-    Away::lasting(DISK_READ_ONLY, message)
+    Away::lasting(DiskReason::DeviceReadOnly, message)
 }
 
 pub(super) fn overwritten(place: &Path) -> Away {
@@ -407,7 +411,7 @@ pub(super) fn overwritten(place: &Path) -> Away {
          Remove the disk once its replicas have been replaced, or copy a complete image of the disk over it",
         place.display()
     );
-    Away::lasting(DISK_OVERWRITTEN, message)
+    Away::lasting(DiskReason::DeviceOverwritten, message)
 }
 
 #[cfg(test)]
@@ -480,7 +484,7 @@ mod tests {
         fs::write(&path, &image).unwrap();
         assert_eq!(outcome(&mut checker), "closes: DeviceOverwritten");
         checker.condemn().unwrap();
-        assert_eq!(refuse_condemned(&path, checker.lvstore).unwrap_err().reason, DISK_OVERWRITTEN);
+        assert_eq!(refuse_condemned(&path, checker.lvstore).unwrap_err().reason, DiskReason::DeviceOverwritten);
         // A restarted agent knows no token.
         checker.tokens.clear();
         assert_eq!(outcome(&mut checker), "closes: DeviceOverwritten");
@@ -499,7 +503,7 @@ mod tests {
         truncate(std::time::SystemTime::now() + Duration::from_secs(3600)).expect("it may be a copy in progress");
         truncate(std::time::UNIX_EPOCH).unwrap_err();
         writable(&path).set_len(SIZE).unwrap();
-        assert_eq!(refuse_condemned(&path, checker.lvstore).unwrap_err().reason, DISK_OVERWRITTEN);
+        assert_eq!(refuse_condemned(&path, checker.lvstore).unwrap_err().reason, DiskReason::DeviceOverwritten);
     }
 
     #[test]
@@ -538,7 +542,9 @@ mod tests {
         let (release, released) = tokio::sync::oneshot::channel();
         monitor.running = Some(tokio::spawn(async { released.await.unwrap() }));
         monitor.polls = HUNG_POLLS - 1;
-        assert!(matches!(monitor.poll().await.unwrap().health, Health::AtRisk(away) if away.reason == DISK_FAILED));
+        assert!(
+            matches!(monitor.poll().await.unwrap().health, Health::AtRisk(away) if away.reason == DiskReason::DeviceFailed)
+        );
         release.send(Health::Sound.into()).unwrap();
         assert_eq!(monitor.poll().await, Some(Health::Sound.into()));
     }

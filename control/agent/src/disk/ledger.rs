@@ -93,7 +93,7 @@ impl Ledger {
 
     /// Derives the limit from what is reported of the disk, by the formula that the scheduler uses.
     pub(super) fn configure(&self, node: &str, disk: &pb::Disk, usage: &Usage) {
-        let limit = disk.wish.as_ref().and_then(|wish| {
+        let limit = disk.spec.as_ref().and_then(|wish| {
             let percent = wish.over_provisioning_percent?.min(if disk.no_overcommit { 100 } else { u32::MAX });
             let excluded = signed(wish.reserved_bytes.saturating_add(disk.unmanaged_bytes));
             Some(reservation_limit(signed(disk.size_bytes), excluded, percent.into()))

@@ -38,6 +38,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use addax_api::name;
+use addax_api::reason::DiskReason;
 use addax_proto::engine_v1 as pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -118,7 +119,7 @@ pub enum DiskState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Away {
     /// One word for programs.
-    pub reason: &'static str,
+    pub reason: DiskReason,
     /// One sentence for people.
     pub message: String,
     /// The disk itself is gone, another one, or not declared: it does not come by waiting for the data plane.
@@ -127,17 +128,24 @@ pub struct Away {
 
 impl Away {
     /// Something that passes by itself.
-    pub(crate) fn passing(reason: &'static str, message: impl ToString) -> Self {
+    pub(crate) fn passing(reason: DiskReason, message: impl ToString) -> Self {
         Self { reason, message: message.to_string(), lasting: false }
     }
 
     /// Whether it is about what the device holds.
     fn is_about_content(&self) -> bool {
-        ["NotEmpty", "ContentUnknown", "DiskChanged", "Damaged", "BlockSize"].contains(&self.reason)
+        [
+            DiskReason::NotEmpty,
+            DiskReason::ContentUnknown,
+            DiskReason::DiskChanged,
+            DiskReason::Corrupted,
+            DiskReason::UnsupportedBlockSize,
+        ]
+        .contains(&self.reason)
     }
 
     /// Something that somebody has to do something about.
-    pub(crate) fn lasting(reason: &'static str, message: impl ToString) -> Self {
+    pub(crate) fn lasting(reason: DiskReason, message: impl ToString) -> Self {
         Self { reason, message: message.to_string(), lasting: true }
     }
 }
@@ -223,7 +231,7 @@ impl Entry {
 }
 
 fn undeclared() -> DiskState {
-    DiskState::Away(Away::lasting("NotDeclared", "the disk is not one of this node's disks"))
+    DiskState::Away(Away::lasting(DiskReason::NotConfigured, "the disk is not one of this node's disks"))
 }
 
 /// The table of disks, shared by everybody who has to do with them.
@@ -458,7 +466,7 @@ impl Disks {
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         entry.commands = Some(commands.clone());
         entry.place = Some(record.wish.place.clone());
-        entry.state.send_replace(DiskState::Away(Away::passing("Starting", "the disk is being opened")));
+        entry.state.send_replace(DiskState::Away(Away::passing(DiskReason::Starting, "the disk is being opened")));
         let owner =
             Owner::new(record, self.context.clone(), self.records.clone(), self.table.clone(), entry.look.clone());
         tokio::spawn(owner.run(queue));
@@ -521,13 +529,13 @@ fn parse_place(request: &pb::PutDiskRequest) -> Result<Place, AgentError> {
         pb::DiskKind::File => Ok(Place::File { path: path()?, size: request.size_bytes }),
         pb::DiskKind::Block => Ok(Place::Block { path: path()? }),
         pb::DiskKind::Nvme => {
-            let address = request.namespace_at.clone().unwrap_or_default();
+            let address = request.nvme_address.clone().unwrap_or_default();
             let ip = address.traddr.parse::<std::net::IpAddr>();
-            ip.map_err(|_| invalid("namespace_at.traddr", &address.traddr, "an IP address is allowed"))?;
+            ip.map_err(|_| invalid("nvme_address.traddr", &address.traddr, "an IP address is allowed"))?;
             let port = u16::try_from(address.trsvcid).ok().filter(|port| *port > 0);
-            let trsvcid = port.ok_or_else(|| invalid("namespace_at.trsvcid", address.trsvcid, "1 to 65535"))?;
+            let trsvcid = port.ok_or_else(|| invalid("nvme_address.trsvcid", address.trsvcid, "1 to 65535"))?;
             if !address.nqn.starts_with("nqn.") {
-                return Err(invalid("namespace_at.nqn", &address.nqn, "the NQN of a subsystem is required"));
+                return Err(invalid("nvme_address.nqn", &address.nqn, "the NQN of a subsystem is required"));
             }
             Ok(Place::Nvme { traddr: address.traddr, trsvcid, subnqn: address.nqn, nsid: request.nsid.max(1) })
         }

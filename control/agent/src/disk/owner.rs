@@ -19,8 +19,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::node::{DISK_FOUND, DISK_OVERWRITTEN, DISK_REPLACED, DISK_UNLINKED};
 use addax_api::nqn::replica_nqn;
+use addax_api::reason::DiskReason;
 use addax_proto::engine_v1 as pb;
 use blobstore_format::SuperBlock;
 use pb::event::Object;
@@ -115,7 +115,7 @@ pub(super) struct Owner {
     /// Bytes of the device when the lvstore last grew, or reached its limit.
     grown_for: u64,
     /// Why the lvstore does not use all of its device; empty if it does.
-    growth_error: String,
+    expansion_error: String,
     /// When the disk was last checked, last checked thoroughly, and last measured.
     checked: Instant,
     looked: Instant,
@@ -145,7 +145,7 @@ impl Owner {
         table: Table,
         look: Arc<Notify>,
     ) -> Self {
-        let state = DiskState::Away(Away::passing("Starting", "the disk is being opened"));
+        let state = DiskState::Away(Away::passing(DiskReason::Starting, "the disk is being opened"));
         let device = record.identity.as_ref().map(|identity| identity.device.clone()).unwrap_or_default();
         Self {
             record,
@@ -163,7 +163,7 @@ impl Owner {
             fault: None,
             file_system: None,
             grown_for: 0,
-            growth_error: String::new(),
+            expansion_error: String::new(),
             checked: Instant::now(),
             looked: Instant::now(),
             measured: Instant::now(),
@@ -222,7 +222,7 @@ impl Owner {
 
     fn plane(&self) -> Result<Arc<Plane>, Away> {
         let status = self.context.plane.borrow();
-        let down = || Away::passing("DataPlaneDown", format!("the data plane is down: {}", status.reason));
+        let down = || Away::passing(DiskReason::DataPlaneDown, format!("the data plane is down: {}", status.reason));
         status.plane.clone().ok_or_else(down)
     }
 
@@ -262,7 +262,8 @@ impl Owner {
 
     /// Closes the device at the old place, unless the disk is in use there.
     async fn leave_place(&mut self) -> Result<(), AgentError> {
-        let is_lost = matches!(&self.state, DiskState::Away(away) if away.lasting || away.reason == "Unreachable");
+        let is_lost =
+            matches!(&self.state, DiskState::Away(away) if away.lasting || away.reason == DiskReason::Unreachable);
         if let Some(plane) = self.plane().ok().filter(|_| !is_lost)
             && self.attach(&plane).store().await?.is_some()
         {
@@ -275,7 +276,7 @@ impl Owner {
         self.close().await?;
         self.held = None;
         self.found = None;
-        self.away(Away::passing("Starting", "the disk is being opened"));
+        self.away(Away::passing(DiskReason::Starting, "the disk is being opened"));
         Ok(())
     }
 
@@ -362,7 +363,7 @@ impl Owner {
             Err(refusal) => {
                 self.fingerprint = refusal.fingerprint;
                 self.found = refusal.found;
-                if ["DiskChanged", "DeviceChanged"].contains(&refusal.away.reason) {
+                if [DiskReason::DiskChanged, DiskReason::DeviceChanged].contains(&refusal.away.reason) {
                     // The device is another disk's, which may be about to follow it here.
                     self.held = None;
                 }
@@ -378,10 +379,10 @@ impl Owner {
             Some(store) if store.uuid == ready.store => store,
             Some(store) => {
                 let text = format!("it holds the lvstore '{}' ({}) instead of {}", store.name, store.uuid, ready.store);
-                return Ok(Still::Gone(Away::lasting("DiskChanged", text)));
+                return Ok(Still::Gone(Away::lasting(DiskReason::DiskChanged, text)));
             }
             None => {
-                return Ok(Still::Gone(Away::lasting("DeviceMissing", "the data plane has lost the device")));
+                return Ok(Still::Gone(Away::lasting(DiskReason::DeviceMissing, "the data plane has lost the device")));
             }
         };
         if let Err(refusal) = attach.require_connection().await {
@@ -426,7 +427,7 @@ impl Owner {
             self.records.put(&record).await?;
             self.record = record;
         }
-        self.away(Away::passing("Formatting", "it is being formatted"));
+        self.away(Away::passing(DiskReason::Formatting, "it is being formatted"));
         tracing::info!(disk = %self.name(), forming = ?self.record.forming, wipe, "formatting");
         self.attach(plane).form(wipe).await
     }
@@ -481,7 +482,7 @@ impl Owner {
         };
         match &fault {
             _ if fault == self.fault => {}
-            Some(Away { reason, message, .. }) => tracing::error!(disk = %self.name(), reason, message, "at risk"),
+            Some(Away { reason, message, .. }) => tracing::error!(disk = %self.name(), %reason, message, "at risk"),
             None => tracing::info!(disk = %self.name(), "the disk is healthy again"),
         }
         self.fault = fault;
@@ -499,7 +500,11 @@ impl Owner {
             self.held = self.attach(&ready.plane).hold_open(ready.store).await;
         }
         let Some(held) = self.held.clone() else {
-            let reason = if tokio::fs::metadata(path).await.is_ok() { DISK_REPLACED } else { DISK_UNLINKED };
+            let reason = if tokio::fs::metadata(path).await.is_ok() {
+                DiskReason::DeviceReplaced
+            } else {
+                DiskReason::DeviceUnlinked
+            };
             return Some(Health::AtRisk(health::detached(reason, path, "stopped leading to the disk's device")).into());
         };
         self.monitor.get_or_insert_with(|| Monitor::new(held, path, ready.store)).poll().await
@@ -526,7 +531,7 @@ impl Owner {
 
     /// Closes a device from which nothing correct can be read. If that fails, the next check of the device tries again.
     async fn close_lost(&mut self, plane: &Plane, away: Away) {
-        let overwritten = self.monitor.take().filter(|_| away.reason == DISK_OVERWRITTEN);
+        let overwritten = self.monitor.take().filter(|_| away.reason == DiskReason::DeviceOverwritten);
         self.away(away);
         if let Some(monitor) = &overwritten {
             monitor.condemn().await;
@@ -546,7 +551,7 @@ impl Owner {
         if grown.is_ok() {
             self.grown_for = size;
         }
-        self.growth_error = match grown {
+        self.expansion_error = match grown {
             Ok(true) => String::new(),
             Ok(false) => format!(
                 "the device has {} MiB, which is more than the metadata of its lvstore can describe. To use all of it, evict \
@@ -573,8 +578,8 @@ impl Owner {
     fn away(&mut self, away: Away) {
         let known = matches!(&self.state, DiskState::Away(before) if *before == away);
         if !known {
-            if away.reason != "DataPlaneDown" && away.reason != "Formatting" {
-                tracing::warn!(disk = %self.name(), reason = away.reason, message = %away.message, "cannot be used");
+            if away.reason != DiskReason::DataPlaneDown && away.reason != DiskReason::Formatting {
+                tracing::warn!(disk = %self.name(), reason = %away.reason, message = %away.message, "cannot be used");
             }
             self.state = DiskState::Away(away);
             self.table.set_state(self.name(), self.state.clone());
@@ -640,13 +645,13 @@ impl Owner {
     fn tell(&self) {
         let mut disk = pb::Disk {
             name: self.name().to_owned(),
-            wish: Some(status::wish(&self.record.wish)),
+            spec: Some(status::wish(&self.record.wish)),
             device: self.device.clone(),
             fingerprint: self.fingerprint.clone(),
             ..pb::Disk::default()
         };
         let recorded = self.record.identity.as_ref().map(|identity| identity.lvstore);
-        let is_offered = matches!(&self.state, DiskState::Away(away) if away.reason == DISK_FOUND);
+        let is_offered = matches!(&self.state, DiskState::Away(away) if away.reason == DiskReason::LvstoreFound);
         disk.uuid = recorded.or(self.found.filter(|_| is_offered)).map(|uuid| uuid.to_string()).unwrap_or_default();
         disk.found_uuid = self.found.map(|uuid| uuid.to_string()).unwrap_or_default();
         match &self.state {
@@ -655,14 +660,14 @@ impl Owner {
                 disk.block_bytes = ready.block_bytes;
                 disk.lvstore = ready.store_name.clone();
                 disk.no_overcommit = !ready.plane.tells_full();
-                disk.growth_error = self.growth_error.clone();
+                disk.expansion_error = self.expansion_error.clone();
                 if let Some(fault) = &self.fault {
-                    disk.reason = fault.reason.to_owned();
+                    disk.reason = fault.reason.to_string();
                     disk.message = fault.message.clone();
                 }
             }
             DiskState::Away(away) => {
-                disk.reason = away.reason.to_owned();
+                disk.reason = away.reason.to_string();
                 disk.message = away.message.clone();
             }
         }

@@ -33,7 +33,7 @@ pub(super) fn wish(wish: &DiskWish) -> pb::PutDiskRequest {
         Place::Nvme { traddr, trsvcid, subnqn, nsid } => {
             request.set_kind(pb::DiskKind::Nvme);
             let (traddr, nqn) = (traddr.clone(), subnqn.clone());
-            request.namespace_at = Some(pb::Address { traddr, trsvcid: u32::from(*trsvcid), nqn });
+            request.nvme_address = Some(pb::Address { traddr, trsvcid: u32::from(*trsvcid), nqn });
             request.nsid = *nsid;
         }
     }

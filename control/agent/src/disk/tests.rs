@@ -113,7 +113,7 @@ impl Node {
 
     async fn settled_disk(&self, name: &str) {
         // A command waits its turn behind the look that was begun; another one for what it asked for to be done.
-        let wish = self.hub.disk(name).unwrap().wish.unwrap();
+        let wish = self.hub.disk(name).unwrap().spec.unwrap();
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_millis(50)).await;
             self.disks.put(wish.clone()).await.unwrap();
@@ -154,7 +154,7 @@ async fn a_disk_of_one_agent_is_not_anothers() {
     other.disks.put(theirs).await.unwrap();
     other.until("d", "DeviceInUse").await;
     one.disks.remove("d").await.unwrap();
-    assert_eq!(other.until("d", "Found").await.uuid, made.uuid);
+    assert_eq!(other.until("d", "LvstoreFound").await.uuid, made.uuid);
 }
 
 #[tokio::test]
@@ -209,7 +209,7 @@ async fn an_lvstore_that_is_there_is_imported_and_its_lvols_are_counted() {
     assert!(!refused.fingerprint.is_empty());
     node.disks.put(node.wish("d", false)).await.unwrap();
     // Found, and used only once it is named.
-    let found = node.until("d", "Found").await;
+    let found = node.until("d", "LvstoreFound").await;
     assert_eq!((&found.uuid, node.calls("bdev_uring_create")), (&made.uuid, 1));
     node.disks.put(pb::PutDiskRequest { uuid: found.uuid, ..node.wish("d", false) }).await.unwrap();
     let disk = node.until("d", "").await;
@@ -288,7 +288,7 @@ async fn a_disk_grows_with_its_file_and_reports_the_limit() {
     let failure = (-32602, "No space left on device".to_owned());
     node.with_plane(|plane| plane.failing.insert("bdev_lvol_grow_lvstore".to_owned(), failure));
     let limited = enlarge(200).await;
-    assert!(limited.reason.is_empty() && limited.growth_error.contains("200 MiB"), "{limited:?}");
+    assert!(limited.reason.is_empty() && limited.expansion_error.contains("200 MiB"), "{limited:?}");
 }
 
 #[tokio::test]
@@ -315,7 +315,7 @@ async fn bad_requests_name_field_value_and_rule() {
     let no_kind = pb::PutDiskRequest { kind: 0, ..node.wish("d", true) };
     assert!(refused(no_kind).await.contains("file, block or nvme"));
     let remote = pb::PutDiskRequest { kind: pb::DiskKind::Nvme.into(), ..node.wish("d", true) };
-    assert!(refused(remote).await.contains("namespace_at.traddr"));
+    assert!(refused(remote).await.contains("nvme_address.traddr"));
     node.disks.put(node.wish("d", true)).await.unwrap();
     let twice = pb::PutDiskRequest { name: "e".to_owned(), ..node.wish("d", true) };
     assert!(refused(twice).await.contains("the same device as disk 'd'"));
@@ -337,10 +337,10 @@ async fn a_formatting_that_was_cut_short_is_not_gone_on_with_on_what_cannot_be_r
     file.write_all_at(b"SPDKBLOB precious", 0).unwrap();
     node.with_plane(|plane| plane.failing.clear());
     node.reconnect().await;
-    let refused = node.until("d", "Damaged").await;
+    let refused = node.until("d", "Corrupted").await;
     assert!(!refused.fingerprint.is_empty(), "{refused:?}");
     node.restart().await;
-    node.until("d", "Damaged").await;
+    node.until("d", "Corrupted").await;
     // Nor is anything formatted that is to be imported by now.
     node.disks.put(node.wish("d", false)).await.unwrap();
     file.write_all_at(&[0; 17], 0).unwrap();
@@ -365,7 +365,7 @@ async fn what_is_refused_is_not_opened() {
         node.until("d", reason).await;
         node.reconnect().await;
         node.disks.put(node.wish("d", false)).await.unwrap();
-        node.until("d", "Found").await;
+        node.until("d", "LvstoreFound").await;
     }
     assert_eq!(node.calls("bdev_uring_create"), opened);
     node.disks.put(named(&known.uuid)).await.unwrap();
@@ -497,7 +497,7 @@ async fn a_remote_disk_is_away_while_its_target_is() {
     node.with_plane(|plane| plane.bases.insert("dn.farn1".to_owned(), path));
     let at = pb::Address { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, nqn: "nqn.far".to_owned() };
     let mut wish =
-        pb::PutDiskRequest { name: "far".to_owned(), namespace_at: Some(at), ..pb::PutDiskRequest::default() };
+        pb::PutDiskRequest { name: "far".to_owned(), nvme_address: Some(at), ..pb::PutDiskRequest::default() };
     wish.set_kind(pb::DiskKind::Nvme);
     node.disks.put(wish).await.unwrap();
     let known = node.until("far", "").await;

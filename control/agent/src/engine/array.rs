@@ -241,12 +241,12 @@ impl State {
     pub(super) fn ask(&mut self, next: MirrorConfig, reason: &str) {
         let expect = Some(self.config.config_number);
         self.pending =
-            Some(PendingSwap { swap: self.next_swap, next, expect_config_number: expect, reason: reason.to_owned() });
+            Some(PendingSwap { update: self.next_swap, next, expect_config_number: expect, reason: reason.to_owned() });
         self.next_swap += 1;
     }
 
     pub(super) fn answer(&mut self, swap: u64, outcome: &str) {
-        let Some(pending) = self.pending.take_if(|pending| pending.swap == swap) else { return };
+        let Some(pending) = self.pending.take_if(|pending| pending.update == swap) else { return };
         match outcome {
             "committed" => {
                 let named = |replica: &String| {
@@ -280,7 +280,7 @@ impl State {
                 state: if joiner { "rebuilding" } else { "in_sync" }.to_owned(),
                 copied_blocks: copied,
                 total_blocks: if joiner { num_blocks } else { 0 },
-                instance: String::new(),
+                boot_id: String::new(),
             })
         };
         let members = self.config.in_sync.iter().filter_map(|replica| leg(replica, false));
@@ -292,9 +292,9 @@ impl State {
             state: state.to_owned(),
             config: self.config.clone(),
             legs: members.chain(joiners).collect(),
-            pending_swap: self.pending.clone(),
+            pending_update: self.pending.clone(),
             frozen: false,
-            equalising: false,
+            resyncing: false,
             hosts_must_detach: false,
             integrity: None,
             replica_count: None,
@@ -317,7 +317,7 @@ mod tests {
         MirrorConfig {
             lineage: "l".to_owned(),
             epoch: 1,
-            engine_instance: "e".to_owned(),
+            engine_incarnation: "e".to_owned(),
             config_number: 5,
             in_sync: names(in_sync),
             rebuilding: names(rebuilding),
@@ -470,7 +470,7 @@ mod tests {
         state.ask(next, reason);
         assert_eq!(step(&state, Some(&all)), "nothing");
         state.answer(1, "unknown");
-        assert_eq!(state.pending.as_ref().unwrap().swap, 2);
+        assert_eq!(state.pending.as_ref().unwrap().update, 2);
         state.answer(1, "committed");
         assert!(state.pending.is_some(), "an answer to another swap");
         state.answer(2, "committed");

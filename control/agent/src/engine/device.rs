@@ -65,7 +65,7 @@ impl Device {
         let found = device.get().await?;
         let mine = |state: &MirrorState| {
             let runs = state.state == "open" || state.state == "closing";
-            runs && wish.instances.contains(&state.config.engine_instance)
+            runs && wish.instances.contains(&state.config.engine_incarnation)
         };
         match found.filter(mine) {
             Some(state) => Ok(Some((device, state))),
@@ -108,7 +108,7 @@ impl Device {
     /// What the next session of a leg will find (rule 1). An array loses legs for good.
     pub(super) async fn set_instance(&self, replica: &str, instance: &str) -> Result<(), RpcError> {
         match self {
-            Self::Mirror { client, name } => client.addax_mirror_set_instance(name, replica, instance).await,
+            Self::Mirror { client, name } => client.addax_mirror_set_boot_id(name, replica, instance).await,
             Self::Raid(_) => Ok(()),
         }
     }
@@ -138,7 +138,7 @@ impl Device {
         config: Option<&crate::rpc::MirrorConfig>,
     ) -> Result<(), RpcError> {
         match self {
-            Self::Mirror { client, name } => client.addax_mirror_swap_answer(name, swap, outcome, config).await,
+            Self::Mirror { client, name } => client.addax_mirror_complete_update(name, swap, outcome, config).await,
             Self::Raid(raid) => {
                 raid.swap_answer(swap, outcome);
                 Ok(())

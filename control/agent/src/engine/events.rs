@@ -74,7 +74,7 @@ fn dispatch(engines: &Engines, event: &Event) {
         Event::Progress { replica, copied_blocks, total_blocks, .. } => {
             signals.set_progress(replica, *copied_blocks, *total_blocks);
         }
-        Event::Swap { .. } => signals.swaps.notify_one(),
+        Event::MembershipUpdate { .. } => signals.swaps.notify_one(),
         Event::Checkpoint { .. } => signals.checkpoints.notify_one(),
         Event::Reservations { .. } => signals.reservations.notify_one(),
         _ => {

@@ -38,11 +38,11 @@ impl SwapServer {
         while !self.client.is_closed() {
             let mut pause = None;
             match self.device.get().await {
-                Ok(Some(MirrorState { config, pending_swap: Some(pending), .. })) => {
+                Ok(Some(MirrorState { config, pending_update: Some(pending), .. })) => {
                     match self.serve(&config, &pending).await {
                         Ok(()) => continue,
                         Err(reason) => {
-                            tracing::warn!(volume = %self.identity.volume, swap = pending.swap, %reason, "swap not settled");
+                            tracing::warn!(volume = %self.identity.volume, swap = pending.update, %reason, "swap not settled");
                             pause = Some(PAUSE);
                         }
                     }
@@ -79,10 +79,10 @@ impl SwapServer {
             SwapOutcome::Refused { current } => ("refused", Some(config_to_mirror(current))),
             SwapOutcome::Unknown => ("unknown", None),
         };
-        tracing::info!(volume = %self.identity.volume, swap = pending.swap, reason = %pending.reason, outcome = word,
+        tracing::info!(volume = %self.identity.volume, swap = pending.update, reason = %pending.reason, outcome = word,
             config_number = next.config_number.0, in_sync = ?pending.next.in_sync, rebuilding = ?pending.next.rebuilding,
             "swap");
-        let answered = self.device.swap_answer(pending.swap, word, config.as_ref()).await;
+        let answered = self.device.swap_answer(pending.update, word, config.as_ref()).await;
         self.signals.stale();
         answered.map_err(|error| error.to_string())
     }
@@ -90,7 +90,7 @@ impl SwapServer {
     fn is_ours(&self, next: &Config) -> bool {
         next.lineage.as_str() == self.identity.lineage
             && next.epoch.0 == self.identity.epoch
-            && next.engine_instance.as_str() == self.identity.instance
+            && next.engine_incarnation.as_str() == self.identity.instance
     }
 }
 

@@ -51,7 +51,7 @@ use crate::machine::Machine;
 use crate::replica::check_size;
 use crate::rpc::MirrorOptions;
 use crate::state::slots::SlotsError;
-use crate::state::{EngineStore, EngineWish, MemberWish, Terms};
+use crate::state::{AccessPolicy, EngineStore, EngineWish, MemberWish};
 use crate::supervise::PlaneStatus;
 use crate::supervise::isolated::Isolator;
 use owner::{Command, Owner};
@@ -293,7 +293,11 @@ impl Engines {
     ///
     /// # Errors
     /// See [`AgentError`].
-    pub async fn add_replica(&self, volume: &str, member: Option<pb::Member>) -> Result<pb::Engine, AgentError> {
+    pub async fn add_replica(
+        &self,
+        volume: &str,
+        member: Option<pb::ReplicaEndpoint>,
+    ) -> Result<pb::Engine, AgentError> {
         let member = parse_member(member.unwrap_or_default())?;
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::AddReplica { member, reply }).await
@@ -314,10 +318,11 @@ impl Engines {
     /// # Errors
     /// See [`AgentError`].
     pub async fn set_hosts(&self, request: pb::SetAllowedHostsRequest) -> Result<pb::Engine, AgentError> {
-        let pb::SetAllowedHostsRequest { volume, allowed_hosts: hosts, terms } = request;
+        let pb::SetAllowedHostsRequest { volume, allowed_hosts: hosts, access_policy } = request;
         check_hosts(&hosts)?;
-        let (handle, terms) = (self.handle(&volume).ok_or_else(|| not_found(&volume))?, parse_terms(terms)?);
-        self.ask(&handle, |reply| Command::SetHosts { hosts, terms, reply }).await
+        let (handle, access_policy) =
+            (self.handle(&volume).ok_or_else(|| not_found(&volume))?, parse_terms(access_policy)?);
+        self.ask(&handle, |reply| Command::SetHosts { hosts, access_policy, reply }).await
     }
 
     /// Sets the number of replicas that a volume should have (consistency rule 27).
@@ -478,25 +483,27 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         uuid,
         members,
         allowed_hosts: request.allowed_hosts,
-        terms: parse_terms(request.terms)?,
+        access_policy: parse_terms(request.access_policy)?,
         frontend,
         reservations: request.reservations,
         replica_count: request.replica_count,
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
-        leg_keys: Keys::generate(request.encrypted_legs)?,
+        leg_keys: Keys::generate(request.encrypt_replica_traffic)?,
         image: request.image,
         ..EngineWish::default()
     })
 }
 
-fn parse_terms(terms: Option<pb::Terms>) -> Result<Terms, AgentError> {
-    match terms.unwrap_or_default() {
-        terms if terms.secrets.len() <= HOSTS_MAX => Ok(Terms::parse(terms)),
-        terms => Err(invalid("terms.secrets", terms.secrets.len(), format!("at most {HOSTS_MAX} are allowed"))),
+fn parse_terms(access_policy: Option<pb::AccessPolicy>) -> Result<AccessPolicy, AgentError> {
+    match access_policy.unwrap_or_default() {
+        access_policy if access_policy.secrets.len() <= HOSTS_MAX => Ok(AccessPolicy::parse(access_policy)),
+        access_policy => {
+            Err(invalid("terms.secrets", access_policy.secrets.len(), format!("at most {HOSTS_MAX} are allowed")))
+        }
     }
 }
 
-fn parse_member(member: pb::Member) -> Result<MemberWish, AgentError> {
+fn parse_member(member: pb::ReplicaEndpoint) -> Result<MemberWish, AgentError> {
     name::validate_label("replica", &member.replica, name::MAX_LABEL)
         .map_err(|error| invalid("replica", &member.replica, error))?;
     let address = member.address.unwrap_or_default();

@@ -29,7 +29,7 @@ use addax_proto::engine_v1 as pb;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
-    Checkpoint, Config, EngineInstance, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
+    Checkpoint, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
     OpenParams, Opener, OpenerParams, Options, PromoteError, RaisedInVain, ReplicaFacts, ReplicaId, SwapOutcome,
     VolumeId,
 };
@@ -73,7 +73,7 @@ pub(super) struct InVain(Arc<Mutex<Vain>>);
 struct Vain {
     raised: Option<RaisedInVain>,
     /// Instances that never served, and that followed engines which have all ended: so all before them have.
-    dead: BTreeSet<EngineInstance>,
+    dead: BTreeSet<EngineIncarnation>,
 }
 
 impl InVain {
@@ -82,7 +82,7 @@ impl InVain {
     }
 
     /// Takes what an opener says after each step; `None` when a mirror may follow, and write.
-    fn note(&self, instance: &EngineInstance, opener: Option<&Opener>) {
+    fn note(&self, instance: &EngineIncarnation, opener: Option<&Opener>) {
         let mut vain = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match opener {
             Some(opener) if opener.raised_in_vain().is_none() => {}
@@ -190,7 +190,7 @@ struct Run<'a> {
 
 async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(OpenParams, Known), OpenFailure> {
     let params = opener_params(attempt)?;
-    let instance = params.engine_instance.clone();
+    let instance = params.engine_incarnation.clone();
     let mut opener = Opener::new(params);
     let mut run = Run {
         attempt,
@@ -231,14 +231,14 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
     let local = wish.members.keys().filter(|replica| attempt.peers.is_local(replica));
     let local = local.map(|replica| ReplicaId::new(replica)).collect::<Result<_, _>>().map_err(OpenError::from)?;
     let Vain { raised: in_vain, dead } = attempt.in_vain.get();
-    let served = attempt.ended.as_ref().map(|instance| EngineInstance::new(instance)).transpose();
+    let served = attempt.ended.as_ref().map(|instance| EngineIncarnation::new(instance)).transpose();
     let served = served.map_err(OpenError::from)?;
     // Attempts follow the engine that served; what is known of them is worth nothing without it.
     let dead_engines = if served.is_some() { dead.into_iter().chain(served).collect() } else { BTreeSet::new() };
     Ok(OpenerParams {
         volume: VolumeId::new(&wish.volume).map_err(OpenError::from)?,
         block_size: block_size(),
-        engine_instance: EngineInstance::new(&attempt.instance).map_err(OpenError::from)?,
+        engine_incarnation: EngineIncarnation::new(&attempt.instance).map_err(OpenError::from)?,
         lineage: None,
         local,
         dead_engines,
@@ -297,7 +297,7 @@ impl<'a> Run<'a> {
         };
         let client = &self.attempt.plane.client;
         self.pending.push(Box::pin(async move {
-            let read = client.addax_mirror_read_meta(&device, block, blocks).await;
+            let read = client.addax_mirror_read_metadata(&device, block, blocks).await;
             let result = read.map(Arc::from).map_err(|error| {
                 tracing::warn!(device, %error, "a meta area cannot be read");
                 MetaUnreadable
@@ -355,7 +355,7 @@ async fn promote_and_attach(
     }
     let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
     let (volatile, instance) = (promoted.volatile, power_instance(&promoted));
-    let plane = promoted.data_plane_instance;
+    let plane = promoted.data_plane_incarnation;
     let attached = build::attach(&attempt.plane, identity, &member, &plane, &attempt.peers).await;
     let has_meta = attached.map_err(|error| {
         tracing::warn!(volume = %identity.volume, replica, %error, "promoted, but cannot be connected");
@@ -370,10 +370,10 @@ pub(super) fn power_instance(replica: &pb::Replica) -> String {
     match replica.volatile {
         false => String::new(),
         // An lvol of upstream SPDK acknowledges a flush without passing it to the device (rule 28).
-        true if build::is_stock(&replica.data_plane_instance) => {
-            mirror_core::instance_ignoring_flushes(&replica.instance)
+        true if build::is_stock(&replica.data_plane_incarnation) => {
+            mirror_core::instance_ignoring_flushes(&replica.boot_id)
         }
-        true => replica.instance.clone(),
+        true => replica.boot_id.clone(),
     }
 }
 
@@ -423,7 +423,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         bdev_name: build::leg_bdev(&identity, leg.replica.as_str()),
         meta_bdev_name: leg.meta.then(|| build::meta_bdev(&identity, leg.replica.as_str())),
         local: leg.local,
-        instance: leg.instance.clone(),
+        boot_id: leg.instance.clone(),
         changed: leg.changed,
         rolled_back: leg.rolled_back,
     };
@@ -440,8 +440,8 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         volume: wish.volume.clone(),
         config: config_to_mirror(config),
         legs: params.legs.iter().map(leg).collect(),
-        equalise_from: params.equalise_from.and_then(replica_of),
-        inherited: params.meta.as_ref().map(|meta| meta.inherited.clone()),
+        resync_from: params.resync_from.and_then(replica_of),
+        dirty_regions: params.meta.as_ref().map(|meta| meta.inherited.clone()),
         served_epoch: params.meta.as_ref().and_then(|meta| meta.served).map(|epoch| epoch.0),
         reverted: params.meta.as_ref().is_some_and(|meta| meta.reverted),
         outdated: params.meta.as_ref().is_some_and(|meta| meta.outdated),
@@ -450,7 +450,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         options: wish.options,
     };
     if !attempt.plane.has_mirror()
-        && let Some(source) = mirror.equalise_from.take()
+        && let Some(source) = mirror.resync_from.take()
     {
         let next = leave_unequal(config, &source);
         settle(attempt, config, &next).await?;

@@ -57,20 +57,20 @@ impl Peers {
             let promotion = Promotion { keys: promotion.keys.towards(true), ..promotion };
             return self.local.promote(&member.replica, promotion).await.map_err(|error| local_error(&error));
         }
-        let request = pb::PromoteReplicaRequest {
+        let request = pb::ActivateReplicaRequest {
             name: member.replica.clone(),
             volume: promotion.volume,
             epoch: promotion.epoch,
-            engine_instance: promotion.instance,
+            engine_incarnation: promotion.instance,
             lineage: promotion.lineage,
-            expected_instance: promotion.expected,
+            expected_boot_id: promotion.expected,
             head: promotion.head.as_ref().map(|wish| wish.head.clone()),
-            head_of: promotion.head.as_ref().map(|wish| wish.of.clone()).unwrap_or_default(),
-            member: promotion.head.as_ref().is_some_and(|wish| wish.member),
+            head_parent: promotion.head.as_ref().map(|wish| wish.of.clone()).unwrap_or_default(),
+            in_sync: promotion.head.as_ref().is_some_and(|wish| wish.member),
             keys: Some(promotion.keys.to_message()),
         };
         let mut client = self.client(&member.agent)?;
-        let call = tokio::time::timeout(CALL_DEADLINE, client.promote_replica(request));
+        let call = tokio::time::timeout(CALL_DEADLINE, client.activate_replica(request));
         match call.await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => Err(remote_error(member, &status)),
@@ -107,7 +107,7 @@ impl Peers {
             name: member.replica.clone(),
             snapshot: request.snapshot.to_string(),
             epoch: request.epoch,
-            engine_instance: request.instance,
+            engine_incarnation: request.instance,
         };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         called(tokio::time::timeout(CALL_DEADLINE, client.snapshot_replica(request)).await)
@@ -126,7 +126,7 @@ impl Peers {
             head: request.head.to_string(),
             snapshot: request.snapshot.to_string(),
             epoch: request.epoch,
-            engine_instance: request.instance,
+            engine_incarnation: request.instance,
         };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
         called(tokio::time::timeout(CALL_DEADLINE, client.prepare_head(request)).await)

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use addax_api::Time;
 use addax_api::name;
-use addax_api::recovery::{self as api, RecordSummary, RecoveryAccount, RecoveryAction, RecoveryOutcome};
+use addax_api::recovery::{self as api, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
 use addax_proto::engine_v1 as pb;
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -36,7 +36,7 @@ use mirror_core::opener::recover::{
     AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, recover, with_checkpoints,
 };
 use mirror_core::{
-    Checkpoint, Config, ConfigError, EngineInstance, Epoch, Head, HeadId, Lineage, OpenWaits, Options, PromoteError,
+    Checkpoint, Config, ConfigError, EngineIncarnation, Epoch, Head, HeadId, Lineage, OpenWaits, Options, PromoteError,
     RecordError, ReplicaId, Rollback, SnapshotId, SwapOutcome,
 };
 use tokio::time::Instant;
@@ -96,7 +96,7 @@ struct Work<'a> {
     plane: &'a Plane,
     request: &'a Request,
     history: &'a History,
-    author: EngineInstance,
+    author: EngineIncarnation,
     lineage: Lineage,
 }
 
@@ -194,12 +194,12 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
     if let Some(account) = api::find(&history.accounts, &request.id) {
         return match account.outcome {
             RecoveryOutcome::Done => Ok(account.message.clone()),
-            RecoveryOutcome::Refused => Err(AgentError::Forbidden(account.message.clone())),
+            RecoveryOutcome::Rejected => Err(AgentError::Forbidden(account.message.clone())),
         };
     }
     let text = Uuid::new_v4().to_string();
     let internal = |error: mirror_core::ConfigError| AgentError::Internal(error.to_string());
-    let author = EngineInstance::new(&format!("recovery-{text}")).map_err(internal)?;
+    let author = EngineIncarnation::new(&format!("recovery-{text}")).map_err(internal)?;
     let lineage = Lineage::new(&Uuid::new_v4().to_string()).map_err(internal)?;
     let work = Work { context, plane: &plane, request, history: &history, author, lineage };
     match &request.chosen {
@@ -232,8 +232,8 @@ impl Work<'_> {
         let held = self.head_of(chosen).await?;
         let forced = self.decide_force(&raised, &found, chosen, held).map_err(refused)?;
         let message = told_by_force(chosen, record, knows.as_ref(), &forced);
-        let discarded = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
-        let account = self.account(message, Some(record), &forced.config, discarded);
+        let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
+        let account = self.account(message, Some(record), &forced.config, quarantined);
         if !record.clean {
             self.outlast_lease(fenced).await;
         }
@@ -252,7 +252,8 @@ impl Work<'_> {
             return Ok(None);
         }
         let damaged = |error: ConfigError| AgentError::Damaged(format!("replica {replica}: {error}"));
-        let (id, of) = (HeadId::new(&found.head).map_err(damaged)?, SnapshotId::new(&found.head_of).map_err(damaged)?);
+        let (id, of) =
+            (HeadId::new(&found.head).map_err(damaged)?, SnapshotId::new(&found.head_parent).map_err(damaged)?);
         Ok(Some(Head { id, of }))
     }
 
@@ -348,7 +349,7 @@ impl Work<'_> {
 
     /// Whether the replica has to be read: it was not set aside, and is not done without.
     fn counts(&self, replica: &ReplicaId) -> bool {
-        let aside = self.history.discarded.iter().any(|old| old.replica == replica.as_str());
+        let aside = self.history.quarantined.iter().any(|old| old.replica == replica.as_str());
         !aside && !self.request.lost.contains(replica)
     }
 
@@ -400,12 +401,12 @@ impl Work<'_> {
         found: &BTreeMap<ReplicaId, Found>,
         epoch: Epoch,
     ) -> (BTreeMap<ReplicaId, Report>, BTreeMap<ReplicaId, String>) {
-        let aside = |replica: &ReplicaId| self.history.discarded.iter().any(|old| old.replica == replica.as_str());
+        let aside = |replica: &ReplicaId| self.history.quarantined.iter().any(|old| old.replica == replica.as_str());
         let asked = found.iter().filter(|(replica, _)| !aside(replica));
         let reads = asked.map(|(replica, found)| async move {
             let report = match found {
-                _ if self.request.lost.contains(replica) => Ok(Report::Empty),
-                Found::Fresh => Ok(Report::Empty),
+                _ if self.request.lost.contains(replica) => Ok(Some(Report::Empty)),
+                Found::Fresh => Ok(Some(Report::Empty)),
                 Found::Used { .. } => self.report(replica, epoch).await,
                 missing => Err(missing_text(*missing).unwrap_or_default().to_owned()),
             };
@@ -414,15 +415,15 @@ impl Work<'_> {
         let (mut reports, mut reasons) = (BTreeMap::new(), BTreeMap::new());
         let read = join_all(reads).await;
         let known = read.iter().filter_map(|(_, report)| match report {
-            Ok(Report::Knows(knows)) => Some(&knows.record),
+            Ok(Some(Report::Knows(knows))) => Some(&knows.record),
             _ => None,
         });
         let confirmed: BTreeSet<ReplicaId> =
             known.chain(&self.history.record).flat_map(|record| record.checkpoints.keys().cloned()).collect();
         for (replica, report) in read {
             // A replica that once had a superblock and has none now was rolled back to before its first use (rule 24).
-            let emptied = confirmed.contains(&replica) && report.as_ref().is_err_and(|reason| reason == NO_SUPERBLOCK);
-            let report = if emptied { Ok(Report::Empty) } else { report };
+            let emptied = confirmed.contains(&replica).then_some(Report::Empty);
+            let report = report.and_then(|report| report.or(emptied).ok_or_else(|| NO_SUPERBLOCK.to_owned()));
             let report = report.unwrap_or_else(|reason| {
                 reasons.insert(replica.clone(), reason);
                 Report::Unread
@@ -432,16 +433,16 @@ impl Work<'_> {
         (reports, reasons)
     }
 
-    async fn report(&self, replica: &ReplicaId, epoch: Epoch) -> Result<Report, String> {
-        let superblock = self.fence_and_read(replica, epoch).await?;
-        let superblock = superblock.ok_or_else(|| NO_SUPERBLOCK.to_owned())?;
+    /// Fences the replica and reads its superblock. Returns `None` if it has no superblock.
+    async fn report(&self, replica: &ReplicaId, epoch: Epoch) -> Result<Option<Report>, String> {
+        let Some(superblock) = self.fence_and_read(replica, epoch).await? else { return Ok(None) };
         let present = self.history.record.as_ref().map(|record| record.lineage.as_str());
         let found = superblock.record.lineage.as_str();
-        let is_over = |account: &RecoveryAccount| account.from.as_ref().is_some_and(|from| from.lineage == found);
+        let is_over = |account: &RecoveryHistoryEntry| account.from.as_ref().is_some_and(|from| from.lineage == found);
         if present.is_some_and(|present| present != found) && self.history.accounts.iter().any(is_over) {
-            return Ok(Report::Empty);
+            return Ok(Some(Report::Empty));
         }
-        Ok(Report::Knows(Box::new(ReplicaKnows::of(&superblock, epoch))))
+        Ok(Some(Report::Knows(Box::new(ReplicaKnows::of(&superblock, epoch)))))
     }
 
     // --- the hands ---
@@ -458,7 +459,7 @@ impl Work<'_> {
                 Ok(Some(found)) if found.fresh => Found::Fresh,
                 Ok(Some(found)) if found.state() == pb::State::Running => {
                     let rolled_back = self.request.rolled_back.iter().any(|name| name == replica.as_str());
-                    Found::Used { promoted: Epoch(found.promoted_epoch), incomplete: false, rolled_back }
+                    Found::Used { promoted: Epoch(found.activated_epoch), incomplete: false, rolled_back }
                 }
                 Ok(None) => Found::Gone,
                 Ok(Some(_)) | Err(_) => Found::Unreachable,
@@ -480,7 +481,7 @@ impl Work<'_> {
 
     /// Makes the epoch the recovery's own, so that whatever engine there is or comes meanwhile loses.
     async fn raise(&self, record: &Config, epoch: Epoch) -> Result<Config, AgentError> {
-        let next = Config { epoch, engine_instance: self.author.clone(), clean: false, ..record.clone() };
+        let next = Config { epoch, engine_incarnation: self.author.clone(), clean: false, ..record.clone() };
         for _ in 0..SWAPS {
             match self.context.arbiter.swap(&self.request.volume, &record.version(), &next).await {
                 SwapOutcome::Committed => return Ok(next),
@@ -508,13 +509,13 @@ impl Work<'_> {
         };
         let promoted = self.promote(member, &identity).await.map_err(|error| format!("not fenced: {error}"))?;
         let attached =
-            build::attach(self.plane, &identity, member, &promoted.data_plane_instance, &self.context.peers).await;
+            build::attach(self.plane, &identity, member, &promoted.data_plane_incarnation, &self.context.peers).await;
         if !attached.map_err(|error| format!("not connected: {error}"))? {
             return Ok(None);
         }
         let (client, device) = (&self.plane.client, build::meta_bdev(&identity, replica.as_str()));
         let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);
-        let bytes = client.addax_mirror_read_meta(&device, 0, slots).await;
+        let bytes = client.addax_mirror_read_metadata(&device, 0, slots).await;
         if let Err(error) = build::detach(client, &identity, replica.as_str()).await {
             tracing::warn!(volume = %identity.volume, %replica, %error, "not detached yet");
         }
@@ -541,9 +542,15 @@ impl Work<'_> {
         }
     }
 
-    fn account(&self, message: String, from: Option<&Config>, to: &Config, discarded: Vec<String>) -> RecoveryAccount {
+    fn account(
+        &self,
+        message: String,
+        from: Option<&Config>,
+        to: &Config,
+        quarantined: Vec<String>,
+    ) -> RecoveryHistoryEntry {
         let summary = |config: &Config| RecordSummary::from(&config_to_record(config));
-        RecoveryAccount {
+        RecoveryHistoryEntry {
             id: self.request.id.clone(),
             action: self.request.action,
             outcome: RecoveryOutcome::Done,
@@ -552,8 +559,8 @@ impl Work<'_> {
             at: Time(Timestamp::now()),
             from: from.map(summary),
             to: Some(summary(to)),
-            discarded,
-            told: false,
+            quarantined,
+            event_emitted: false,
         }
     }
 
@@ -561,13 +568,13 @@ impl Work<'_> {
         &self,
         expect: Option<&Config>,
         config: Config,
-        account: RecoveryAccount,
+        account: RecoveryHistoryEntry,
     ) -> Result<String, AgentError> {
         self.request.check_time()?;
         let (volume, message) = (self.request.volume.as_str(), account.message.clone());
         tracing::warn!(volume, request = %account.id, by = %account.requested_by, action = account.action.as_str(),
             lineage = %config.lineage, epoch = config.epoch.0, config_number = config.config_number.0,
-            in_sync = ?config.in_sync, discarded = ?account.discarded, "the record is put in place: {message}");
+            in_sync = ?config.in_sync, quarantined = ?account.quarantined, "the record is put in place: {message}");
         let conclusion = Conclusion { config, account, generation: self.request.generation };
         let expect = expect.map(Config::version);
         for _ in 0..SWAPS {

@@ -30,14 +30,14 @@ impl Engines {
         let mut state = handle.signals.lock();
         match &state.trim {
             Some(known) if known.id == id => {}
-            Some(other) if !other.is_over => {
+            Some(other) if !other.finished => {
                 return Err(AgentError::Unavailable(format!("trim '{}' is under way", other.id)));
             }
             _ => {
                 let mut done = state.trim.insert(pb::Trim { id, ..pb::Trim::default() }).clone();
                 tokio::spawn(async move {
                     done.error = trim(uuid, &mut done).await.err().map(|error| error.to_string()).unwrap_or_default();
-                    signals.lock().trim = Some(pb::Trim { is_over: true, ..done });
+                    signals.lock().trim = Some(pb::Trim { finished: true, ..done });
                     signals.changes.notify_one();
                 });
             }

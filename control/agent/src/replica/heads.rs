@@ -44,7 +44,7 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &HeadWish, epoch: u6
     if std::mem::take(&mut record.head_unconfirmed) {
         // The name of an lvol does not show that a rebuild has renamed its head, so the only head is the wanted one.
         if record.heads.is_empty() || record.head == wish.head {
-            (record.head, record.head_of) = (wish.head.clone(), wish.of.clone());
+            (record.head, record.head_parent) = (wish.head.clone(), wish.of.clone());
         }
         record.heads.iter_mut().for_each(|spare| spare.epoch = epoch);
     }
@@ -53,7 +53,7 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &HeadWish, epoch: u6
         Over::Stays => return Ok(false),
         Over::Renames => {
             record.head.clone_from(&wish.head);
-            record.head_of.clone_from(&wish.of);
+            record.head_parent.clone_from(&wish.of);
             return Ok(false);
         }
         Over::Changes => {}
@@ -73,7 +73,7 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &HeadWish, epoch: u6
     };
     record.lvol_name = (spare.lvol_name != record.replica).then_some(spare.lvol_name);
     record.heads.push(left);
-    record.head_of.clone_from(&wish.of);
+    record.head_parent.clone_from(&wish.of);
     Ok(true)
 }
 
@@ -157,7 +157,7 @@ impl Owner {
         };
         for spare in &record.heads {
             let of = Spare { epoch: Epoch(spare.epoch), left: spare.left };
-            if may_go(of, Epoch(record.promoted_epoch), carried) {
+            if may_go(of, Epoch(record.activated_epoch), carried) {
                 self.delete_head(spare).await?;
             }
         }
@@ -220,7 +220,7 @@ mod tests {
     fn rule_19_a_promote_changes_over_to_a_prepared_head_and_back_to_the_one_that_was_left() {
         let mut changed = record();
         assert!(promoted_to(&mut changed, &wish("h", true), 4).unwrap());
-        assert_eq!((changed.head.as_str(), changed.head_of.as_str()), ("h", "s"));
+        assert_eq!((changed.head.as_str(), changed.head_parent.as_str()), ("h", "s"));
         assert_eq!(changed.lvol, Some(Uuid::from_u128(2)));
         assert_eq!(changed.data_name(), "r-head-x");
         let left = &changed.heads[0];

@@ -158,7 +158,7 @@ impl Owner {
             }
             (Err(RecordError::NotFound), _) => Ok(false),
             (Ok(record), _) => {
-                let (epoch, instance) = (record.epoch.0, record.engine_instance.as_str());
+                let (epoch, instance) = (record.epoch.0, record.engine_incarnation.as_str());
                 if promotion.epoch > epoch || (promotion.epoch == epoch && promotion.instance == instance) {
                     return Ok(true);
                 }

@@ -306,14 +306,18 @@ impl Replicas {
             return Err(invalid("epoch", "0", "epochs count from 1"));
         }
         if promotion.instance.is_empty() || promotion.instance.contains(':') || promotion.instance.len() > 64 {
-            return Err(invalid("engine_instance", &promotion.instance, "1 to 64 characters without ':' are allowed"));
+            return Err(invalid(
+                "engine_incarnation",
+                &promotion.instance,
+                "1 to 64 characters without ':' are allowed",
+            ));
         }
         if promotion.lineage.is_empty() || promotion.lineage.len() > 64 {
             return Err(invalid("lineage", &promotion.lineage, "1 to 64 characters are allowed"));
         }
         if let Some(wish) = promotion.head.as_ref().filter(|wish| !wish.head.is_empty()) {
             HeadId::new(&wish.head).map_err(|error| invalid("head", &wish.head, error))?;
-            SnapshotId::new(&wish.of).map_err(|error| invalid("head_of", &wish.of, error))?;
+            SnapshotId::new(&wish.of).map_err(|error| invalid("head_parent", &wish.of, error))?;
         }
         let handle = self.owner(name)?;
         ask(&handle, |reply| Command::Promote { promotion, reply }).await

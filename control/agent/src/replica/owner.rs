@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use addax_api::nqn::replica_nqn;
+use addax_api::reason::DiskReason;
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use pb::event::Object;
@@ -260,7 +261,7 @@ impl Owner {
 
     /// Whether the disk was removed from this node with the replica on it.
     fn is_released(&self) -> bool {
-        matches!(&*self.disk_state.borrow(), DiskState::Away(away) if away.reason == "NotDeclared")
+        matches!(&*self.disk_state.borrow(), DiskState::Away(away) if away.reason == DiskReason::NotConfigured)
     }
 
     /// Whether the disk is open, but the record has not been compared with it yet.
@@ -280,7 +281,7 @@ impl Owner {
     fn disk_now(&self) -> DiskState {
         match self.disk_state.borrow().clone() {
             DiskState::Ready(disk) if self.restored != Some(disk.opening) => {
-                DiskState::Away(Away::passing("Starting", "the replica label has not been read yet"))
+                DiskState::Away(Away::passing(DiskReason::Starting, "the replica label has not been read yet"))
             }
             state => state,
         }
@@ -528,8 +529,8 @@ impl Owner {
         }
         let is_checked = self.fenced || self.check_membership(&promotion).await?;
         let mut next = ReplicaRecord {
-            promoted_epoch: promotion.epoch,
-            promoted_instance: promotion.instance.clone(),
+            activated_epoch: promotion.epoch,
+            activated_incarnation: promotion.instance.clone(),
             lineage: promotion.lineage.clone(),
             ..record.clone()
         };
@@ -593,14 +594,14 @@ impl Owner {
             return Err(AgentError::Forbidden(text));
         }
         // A record that was derived from the lvols names no engine.
-        let same = record.promoted_epoch == promotion.epoch && !record.promoted_instance.is_empty();
-        let other = record.promoted_instance != promotion.instance || record.lineage != promotion.lineage;
-        if record.promoted_epoch > promotion.epoch || (same && other) {
+        let same = record.activated_epoch == promotion.epoch && !record.activated_incarnation.is_empty();
+        let other = record.activated_incarnation != promotion.instance || record.lineage != promotion.lineage;
+        if record.activated_epoch > promotion.epoch || (same && other) {
             return Err(AgentError::Superseded(format!(
                 "replica '{}' was promoted to epoch {} of engine '{}' (lineage '{}'); epoch {} of '{}' is too old",
                 self.name,
-                record.promoted_epoch,
-                record.promoted_instance,
+                record.activated_epoch,
+                record.activated_incarnation,
                 record.lineage,
                 promotion.epoch,
                 promotion.instance
@@ -664,7 +665,7 @@ impl Owner {
         if let Some(source) = record.source.as_ref().filter(|of| record.lvol.is_none() && of.replica.is_empty()) {
             return Export::Waiting(format!("its data is copied from snapshot {}", source.snapshot));
         }
-        let host = host_nqn(&record.volume, record.promoted_epoch, &record.promoted_instance);
+        let host = host_nqn(&record.volume, record.activated_epoch, &record.activated_incarnation);
         let keep = (!record.is_fresh()).then_some(host.as_str());
         let made = match self.ensure_lvols(&disk, record).await {
             Ok(lvols) => export::make(&disk.plane, record, lvols, self.context.data_address, keep).await,
@@ -830,16 +831,16 @@ impl Owner {
             message,
             address: Some(address),
             fresh: record.is_some_and(ReplicaRecord::is_fresh),
-            promoted_epoch: record.map_or(0, |record| record.promoted_epoch),
-            promoted_instance: record.map(|record| record.promoted_instance.clone()).unwrap_or_default(),
-            data_plane_instance: instance,
+            activated_epoch: record.map_or(0, |record| record.activated_epoch),
+            activated_incarnation: record.map(|record| record.activated_incarnation.clone()).unwrap_or_default(),
+            data_plane_incarnation: instance,
             allocated_bytes: record.and_then(|record| usage.allocated.get(record.data_name())).copied().unwrap_or(0),
             lineage: record.map(|record| record.lineage.clone()).unwrap_or_default(),
             volatile,
-            instance: power,
+            boot_id: power,
             snapshots: self.listing.told.clone(),
             head: record.map(|record| record.head.clone()).unwrap_or_default(),
-            head_of: record.map(|record| record.head_of.clone()).unwrap_or_default(),
+            head_parent: record.map(|record| record.head_parent.clone()).unwrap_or_default(),
             source_snapshot: record.and_then(ReplicaRecord::began_as).map(|uuid| uuid.to_string()).unwrap_or_default(),
             copying: self.copying_now(),
             description: record.map(|record| record.description.clone()),

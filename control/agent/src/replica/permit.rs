@@ -34,12 +34,12 @@ impl Permit {
     ///
     /// # Errors
     /// [`AgentError::Invalid`] with what is wrong in the record.
-    pub fn parse(record: pb::Record) -> Result<Self, AgentError> {
-        let over = record.over.into_iter().collect();
+    pub fn parse(record: pb::MembershipRecord) -> Result<Self, AgentError> {
+        let over = record.former_lineages.into_iter().collect();
         let parsed = record_to_config(&VolumeConfig {
             lineage: record.lineage.clone(),
             epoch: record.epoch,
-            engine_instance: String::new(),
+            engine_incarnation: String::new(),
             config_number: record.config_number,
             in_sync: record.in_sync,
             rebuilding: record.rebuilding,
@@ -70,7 +70,7 @@ impl Permit {
     }
 
     fn knows(&self, replica: &ReplicaRecord, superblock: Option<&Superblock>) -> Result<ReplicaKnows, AgentError> {
-        let promoted = Epoch(replica.promoted_epoch);
+        let promoted = Epoch(replica.activated_epoch);
         let damaged = |error: mirror_core::ConfigError| AgentError::Damaged(error.to_string());
         let mut knows = match superblock {
             Some(superblock) => ReplicaKnows::of(superblock, promoted),
@@ -117,7 +117,7 @@ pub(super) async fn read_superblock(
 /// The newest superblock in a meta lvol. Only `addax-engine` can read it.
 pub(super) async fn superblock_of(disk: &ReadyDisk, meta: Uuid) -> Result<Option<Superblock>, AgentError> {
     let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);
-    Ok(newest_superblock(&disk.plane.client.addax_mirror_read_meta(&meta.to_string(), 0, slots).await?))
+    Ok(newest_superblock(&disk.plane.client.addax_mirror_read_metadata(&meta.to_string(), 0, slots).await?))
 }
 
 #[cfg(test)]
@@ -127,19 +127,19 @@ mod tests {
 
     fn permit(over: &[&str]) -> Permit {
         let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let record = pb::Record {
+        let record = pb::MembershipRecord {
             lineage: "l".to_owned(),
             epoch: 5,
             config_number: 7,
             in_sync: names(&["a"]),
             rebuilding: names(&["b"]),
-            over: names(over),
+            former_lineages: names(over),
         };
         Permit::parse(record).unwrap()
     }
 
-    fn replica(name: &str, promoted_epoch: u64, lineage: &str) -> ReplicaRecord {
-        ReplicaRecord { lineage: lineage.to_owned(), promoted_epoch, ..crate::state::tests::record(name) }
+    fn replica(name: &str, activated_epoch: u64, lineage: &str) -> ReplicaRecord {
+        ReplicaRecord { lineage: lineage.to_owned(), activated_epoch, ..crate::state::tests::record(name) }
     }
 
     fn superblock(number: u64, lineage: &str) -> Superblock {
@@ -166,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_record_that_is_none_is_refused() {
-        let error = Permit::parse(pb::Record { lineage: "l".to_owned(), ..pb::Record::default() }).unwrap_err();
+        let error = Permit::parse(pb::MembershipRecord { lineage: "l".to_owned(), ..pb::MembershipRecord::default() })
+            .unwrap_err();
         assert!(matches!(error, AgentError::Invalid { field: "record", .. }), "{error}");
     }
 }

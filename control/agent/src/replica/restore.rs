@@ -90,7 +90,7 @@ pub(super) fn choose<'a>(
     lvols: &[Lvol],
     was_opened: bool,
 ) -> Option<&'a ReplicaRecord> {
-    let age = |record: &ReplicaRecord| (record.promoted_epoch, record.sequence);
+    let age = |record: &ReplicaRecord| (record.activated_epoch, record.sequence);
     let is_ahead = |cached: &&ReplicaRecord| !cached.labeled && label.is_none_or(|label| age(cached) > age(label));
     [cached.filter(is_ahead), label, cached]
         .into_iter()
@@ -102,9 +102,9 @@ pub(super) fn choose<'a>(
 pub(super) fn merge(record: &mut ReplicaRecord, cached: Option<&ReplicaRecord>, lvols: &[Lvol]) {
     // A replica that is found may still have a session, so it runs until a manager stops it.
     (record.running, record.deleted) = cached.map_or((true, false), |cached| (cached.running, cached.deleted));
-    if let Some(cached) = cached.filter(|cached| cached.promoted_epoch > record.promoted_epoch) {
-        record.promoted_epoch = cached.promoted_epoch;
-        record.promoted_instance.clone_from(&cached.promoted_instance);
+    if let Some(cached) = cached.filter(|cached| cached.activated_epoch > record.activated_epoch) {
+        record.activated_epoch = cached.activated_epoch;
+        record.activated_incarnation.clone_from(&cached.activated_incarnation);
         record.lineage.clone_from(&cached.lineage);
         record.labeled = false;
     }
@@ -158,9 +158,9 @@ pub(super) async fn derive(
         source,
         meta: Some(MetaArea { lvol: Some(meta.uuid) }),
         uuid: outdated.map_or_else(Uuid::new_v4, |old| old.uuid),
-        promoted_epoch: outdated.map_or(0, |old| old.promoted_epoch).max(was_used.into()),
+        activated_epoch: outdated.map_or(0, |old| old.activated_epoch).max(was_used.into()),
         // The lvols do not show which snapshot a revert began with, and a head without one cannot be recorded.
-        head_of: head.clone(),
+        head_parent: head.clone(),
         head,
         heads: heads.into_iter().map(spare).collect(),
         head_unconfirmed: true,
@@ -213,14 +213,14 @@ pub(super) fn describe_tree(
     for name in names {
         let (id, kin) = &tree[name];
         // Parents follow from heads. A snapshot on a side branch gets a head of its own, which begins at its parent.
-        let (head, head_of) = match under_head.contains(name) {
-            true => (record.head.clone(), record.head_of.clone()),
+        let (head, head_parent) = match under_head.contains(name) {
+            true => (record.head.clone(), record.head_parent.clone()),
             false => (id.to_string(), parent(name).map(|parent| tree[parent].0.to_string()).unwrap_or_default()),
         };
         description.snapshots.entry(id.to_string()).or_insert_with(|| {
             tree_version += 1;
             let size = i64::try_from(kin.size.next_multiple_of(CLUSTER_BYTES)).unwrap_or(i64::MAX);
-            SnapshotDescription { tree_version, head, head_of, size, ..SnapshotDescription::default() }
+            SnapshotDescription { tree_version, head, head_parent, size, ..SnapshotDescription::default() }
         });
     }
 }

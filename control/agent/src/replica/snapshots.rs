@@ -145,13 +145,13 @@ impl Owner {
 
     /// Only the engine that the replica was promoted to has it do something.
     pub(super) fn check_owner(&self, record: &ReplicaRecord, epoch: u64, instance: &str) -> Result<(), AgentError> {
-        if record.promoted_epoch == epoch && record.promoted_instance == instance {
+        if record.activated_epoch == epoch && record.activated_incarnation == instance {
             return Ok(());
         }
         Err(AgentError::Superseded(format!(
             "replica '{}' was promoted to epoch {} of engine '{}'; epoch {epoch} of '{instance}' takes no snapshots of it, nor \
              prepares heads",
-            self.name, record.promoted_epoch, record.promoted_instance
+            self.name, record.activated_epoch, record.activated_incarnation
         )))
     }
 

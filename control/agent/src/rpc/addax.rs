@@ -24,7 +24,7 @@ use super::{CALL_DEADLINE, Client, RpcError};
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct PlaneInfo {
     /// New at every start of the process.
-    pub engine_instance: String,
+    pub engine_incarnation: String,
     /// Its version.
     #[serde(default)]
     pub version: String,
@@ -41,7 +41,7 @@ pub struct MirrorConfig {
     /// Epoch `g`.
     pub epoch: u64,
     /// Engine instance `e`.
-    pub engine_instance: String,
+    pub engine_incarnation: String,
     /// Configuration number `k`.
     pub config_number: u64,
     /// In-sync set `S`.
@@ -77,7 +77,7 @@ pub struct MirrorRollback {
 /// Who is to take a snapshot, or to prepare a head, now.
 #[derive(Deserialize)]
 struct Held {
-    members: Vec<String>,
+    in_sync: Vec<String>,
 }
 
 /// A snapshot, or a head, that the record names.
@@ -100,7 +100,7 @@ pub struct LegParams {
     pub local: bool,
     /// The replica's instance, when its disk has a volatile cache (consistency rule 1).
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub instance: String,
+    pub boot_id: String,
     /// It may lack acknowledged writes. Only of a mirror that is made.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub changed: bool,
@@ -138,10 +138,10 @@ pub struct MirrorParams {
     pub legs: Vec<LegParams>,
     /// The member that is copied over the others before any host is served; absent when members are equal.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub equalise_from: Option<String>,
+    pub resync_from: Option<String>,
     /// The regions in which members may differ, for legs with meta areas.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_base64")]
-    pub inherited: Option<RegionBits>,
+    pub dirty_regions: Option<RegionBits>,
     /// Epoch of the last engine that may have served, by which region stamps are trusted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub served_epoch: Option<u64>,
@@ -171,7 +171,7 @@ struct MetaBlocks {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct PendingSwap {
     /// Its number.
-    pub swap: u64,
+    pub update: u64,
     /// The record that it wants.
     pub next: MirrorConfig,
     /// The configuration number that the record must have now.
@@ -200,7 +200,7 @@ pub struct MirrorLeg {
     pub total_blocks: u64,
     /// The replica's instance, as the mirror knows it.
     #[serde(default)]
-    pub instance: String,
+    pub boot_id: String,
 }
 
 /// A mirror as it is.
@@ -220,13 +220,13 @@ pub struct MirrorState {
     pub legs: Vec<MirrorLeg>,
     /// The swap that waits.
     #[serde(default)]
-    pub pending_swap: Option<PendingSwap>,
+    pub pending_update: Option<PendingSwap>,
     /// Acknowledgements wait because the in-sync set may not shrink further.
     #[serde(default)]
     pub frozen: bool,
     /// Members are made equal before hosts are served.
     #[serde(default)]
-    pub equalising: bool,
+    pub resyncing: bool,
     /// Hosts that were attached before it was made have to detach (consistency rule 1).
     #[serde(default)]
     pub hosts_must_detach: bool,
@@ -268,7 +268,7 @@ pub struct MirrorIntegrity {
     pub scrub: String,
     /// It came to the end of the volume.
     #[serde(default)]
-    pub is_over: bool,
+    pub finished: bool,
     /// How far it is, in bytes.
     #[serde(default)]
     pub position: u64,
@@ -277,10 +277,10 @@ pub struct MirrorIntegrity {
     pub pass: MirrorFound,
     /// Something was found that could not be repaired.
     #[serde(default)]
-    pub damaged: bool,
+    pub corrupted: bool,
     /// The latest places, the newest last.
     #[serde(default)]
-    pub places: Vec<MirrorPlace>,
+    pub corruptions: Vec<MirrorPlace>,
 }
 
 /// What a scrub found, in bytes.
@@ -312,7 +312,7 @@ pub struct MirrorPlace {
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum Event {
     /// The mirror asks for a swap.
-    Swap {
+    MembershipUpdate {
         /// The mirror.
         name: String,
         /// The swap.
@@ -363,7 +363,7 @@ pub enum Event {
         name: String,
     },
     /// A replica held something else than was written.
-    Rot {
+    Corruption {
         /// The mirror.
         name: String,
     },
@@ -381,14 +381,14 @@ impl Event {
     /// The mirror that the event is about.
     pub fn mirror(&self) -> Option<&str> {
         match self {
-            Self::Swap { name, .. }
+            Self::MembershipUpdate { name, .. }
             | Self::MirrorState { name, .. }
             | Self::Leg { name, .. }
             | Self::Progress { name, .. }
             | Self::Checkpoint { name }
             | Self::Scrub { name }
             | Self::Reservations { name }
-            | Self::Rot { name } => Some(name),
+            | Self::Corruption { name } => Some(name),
             Self::Unknown => None,
         }
     }
@@ -466,8 +466,8 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn addax_mirror_read_meta(&self, bdev: &str, block: u64, blocks: u32) -> Result<Vec<u8>, RpcError> {
-        let method = "addax_mirror_read_meta";
+    pub async fn addax_mirror_read_metadata(&self, bdev: &str, block: u64, blocks: u32) -> Result<Vec<u8>, RpcError> {
+        let method = "addax_mirror_read_metadata";
         let params = json!({"bdev_name": bdev, "block": block, "blocks": blocks});
         let read: MetaBlocks = self.call_as(method, params, CALL_DEADLINE).await?;
         let unfit = |reason: String| RpcError::Answer { method: method.to_owned(), reason };
@@ -482,9 +482,9 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn addax_mirror_set_instance(&self, name: &str, replica: &str, instance: &str) -> Result<(), RpcError> {
-        let params = json!({"name": name, "replica": replica, "instance": instance});
-        self.call("addax_mirror_set_instance", params, CALL_DEADLINE).await.map(drop)
+    pub async fn addax_mirror_set_boot_id(&self, name: &str, replica: &str, instance: &str) -> Result<(), RpcError> {
+        let params = json!({"name": name, "replica": replica, "boot_id": instance});
+        self.call("addax_mirror_set_boot_id", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Tells that all hosts which were attached before the mirror was made have detached.
@@ -533,18 +533,18 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn addax_mirror_swap_answer(
+    pub async fn addax_mirror_complete_update(
         &self,
         name: &str,
         swap: u64,
         outcome: &str,
         config: Option<&MirrorConfig>,
     ) -> Result<(), RpcError> {
-        let mut params = json!({"name": name, "swap": swap, "outcome": outcome});
+        let mut params = json!({"name": name, "update": swap, "outcome": outcome});
         if let Some(config) = config {
             params["config"] = json!(config);
         }
-        self.call("addax_mirror_swap_answer", params, CALL_DEADLINE).await.map(drop)
+        self.call("addax_mirror_complete_update", params, CALL_DEADLINE).await.map(drop)
     }
 
     /// Holds hosts back for a snapshot, at most so long; who is to take it now.
@@ -560,7 +560,7 @@ impl Client {
         let hold_ms = u64::try_from(hold.as_millis()).unwrap_or(u64::MAX);
         let params = json!({"name": name, "snapshot": snapshot, "hold_ms": hold_ms});
         let held: Held = self.call_as("addax_mirror_snapshot_begin", params, hold + CALL_DEADLINE).await?;
-        Ok(held.members)
+        Ok(held.in_sync)
     }
 
     /// These replicas have the snapshot; the version of the tree that names it.
@@ -602,7 +602,7 @@ impl Client {
         let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
         let params = json!({"name": name, "head": head, "snapshot": snapshot, "within_ms": within_ms});
         let ready: Held = self.call_as("addax_mirror_revert_begin", params, within + CALL_DEADLINE).await?;
-        Ok(ready.members)
+        Ok(ready.in_sync)
     }
 
     /// These replicas have prepared the head; the version of the tree that names it.
@@ -685,14 +685,14 @@ mod tests {
     #[test]
     fn events_are_read_and_unknown_ones_are_kept_apart() {
         let batch: EventBatch = serde_json::from_value(json!({"next": 4, "events": [
-            {"seq": 1, "type": "swap", "name": "m", "swap": 7, "reason": "leave", "next": {"lineage": "l", "epoch": 2,
-                "engine_instance": "e", "config_number": 5, "in_sync": ["a"], "min_in_sync": 1, "size": 4096, "clean": false}},
+            {"seq": 1, "type": "membership_update", "name": "m", "update": 7, "reason": "leave", "next": {"lineage": "l", "epoch": 2,
+                "engine_incarnation": "e", "config_number": 5, "in_sync": ["a"], "min_in_sync": 1, "size": 4096, "clean": false}},
             {"seq": 2, "type": "progress", "name": "m", "replica": "a", "copied_blocks": 1, "total_blocks": 2},
             {"seq": 3, "type": "later_invention", "name": "m"}]}))
         .unwrap();
         assert!(!batch.lost);
-        let Event::Swap { name, swap } = &batch.events[0] else { panic!("{batch:?}") };
-        assert_eq!((name.as_str(), swap.swap, swap.next.config_number), ("m", 7, 5));
+        let Event::MembershipUpdate { name, swap } = &batch.events[0] else { panic!("{batch:?}") };
+        assert_eq!((name.as_str(), swap.update, swap.next.config_number), ("m", 7, 5));
         assert_eq!(batch.events[1].mirror(), Some("m"));
         assert_eq!(batch.events[2], Event::Unknown);
     }

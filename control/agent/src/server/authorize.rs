@@ -24,7 +24,7 @@ fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
         Identity::Agent(_) => matches!(
             method,
             "ListReplicas"
-                | "PromoteReplica"
+                | "ActivateReplica"
                 | "SnapshotReplica"
                 | "PrepareHead"
                 | "DiscardHead"
@@ -70,7 +70,7 @@ mod tests {
             ("DataPlanes/Diagnose", "y-----"),
             ("Engines/StartEngine", "yyy---"),
             ("Replicas/DeleteReplica", "yyy---"),
-            ("Replicas/PromoteReplica", "yyyy--"),
+            ("Replicas/ActivateReplica", "yyyy--"),
             ("Replicas/CompareSnapshots", "yyy-y-"),
         ] {
             let allowed = callers.iter().map(|caller| is_allowed(caller, "own", &format!("/addax.engine.v1.{call}")));

@@ -75,7 +75,7 @@ fn parse_snapshot(value: &str) -> Result<Uuid, AgentError> {
 }
 
 fn parse_head(request: pb::PrepareHeadRequest) -> Result<(String, HeadRequest), AgentError> {
-    let pb::PrepareHeadRequest { name, head, snapshot, epoch, engine_instance: instance } = request;
+    let pb::PrepareHeadRequest { name, head, snapshot, epoch, engine_incarnation: instance } = request;
     let (head, snapshot) = (parse_uuid("head", &head)?, parse_snapshot(&snapshot)?);
     Ok((name, HeadRequest { head, snapshot, epoch, instance }))
 }
@@ -169,7 +169,7 @@ impl pb::replicas_server::Replicas for Services {
         answer(Ok(pb::ListReplicasResponse { replicas: self.replicas.list() }))
     }
 
-    async fn promote_replica(&self, request: Request<pb::PromoteReplicaRequest>) -> Answer<pb::Replica> {
+    async fn activate_replica(&self, request: Request<pb::ActivateReplicaRequest>) -> Answer<pb::Replica> {
         let request = request.into_inner();
         let keys = match Keys::parse(request.keys.unwrap_or_default()) {
             Ok(keys) => keys,
@@ -179,21 +179,21 @@ impl pb::replicas_server::Replicas for Services {
             keys,
             volume: request.volume,
             epoch: request.epoch,
-            instance: request.engine_instance,
+            instance: request.engine_incarnation,
             lineage: request.lineage,
-            expected: request.expected_instance,
-            head: request.head.map(|head| HeadWish { head, of: request.head_of, member: request.member }),
+            expected: request.expected_boot_id,
+            head: request.head.map(|head| HeadWish { head, of: request.head_parent, member: request.in_sync }),
         };
         answer(self.replicas.promote(&request.name, promotion).await)
     }
 
     async fn snapshot_replica(&self, request: Request<pb::SnapshotReplicaRequest>) -> Answer<pb::ReplicaSnapshot> {
-        let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_instance } = request.into_inner();
+        let pb::SnapshotReplicaRequest { name, snapshot, epoch, engine_incarnation } = request.into_inner();
         let snapshot = match parse_snapshot(&snapshot) {
             Ok(snapshot) => snapshot,
             Err(error) => return answer(Err(error)),
         };
-        let request = SnapshotRequest { snapshot, epoch, instance: engine_instance };
+        let request = SnapshotRequest { snapshot, epoch, instance: engine_incarnation };
         answer(self.replicas.snapshot(&name, request).await)
     }
 
@@ -351,14 +351,14 @@ impl pb::engines_server::Engines for Services {
 }
 
 impl Services {
-    fn program(&self) -> Option<pb::Program> {
-        self.hub.info()?.program
+    fn program(&self) -> Option<pb::ImageState> {
+        self.hub.info()?.image_state
     }
 
     fn uses(&self, image: &str) -> bool {
-        let own = self.engines.list().into_iter().filter_map(|engine| engine.program);
+        let own = self.engines.list().into_iter().filter_map(|engine| engine.image_state);
         own.chain(self.program())
-            .any(|program| [program.wanted, program.running, program.proven].iter().any(|name| name == image))
+            .any(|program| [program.desired, program.running, program.last_known_good].iter().any(|name| name == image))
     }
 }
 

@@ -13,7 +13,7 @@ use crate::keys::Keys;
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct AccessPolicy {
     /// By the NQNs of the hosts.
     secrets: BTreeMap<String, HostSecret>,
     /// The limits.
@@ -30,9 +30,9 @@ struct HostSecret {
     problem: Option<String>,
 }
 
-impl Terms {
+impl AccessPolicy {
     /// As a manager gives them. Keys that cannot be used are no error: the other hosts are not to suffer for them.
-    pub fn parse(terms: pb::Terms) -> Self {
+    pub fn parse(access_policy: pb::AccessPolicy) -> Self {
         let secret = |pb::HostSecret { host, name, version, keys }| {
             let keys = match Keys::parse(keys.unwrap_or_default()) {
                 _ if version.is_empty() => Err("is not there".to_owned()),
@@ -41,7 +41,10 @@ impl Terms {
             };
             (host, HostSecret { name, version, problem: keys.clone().err(), keys: keys.ok() })
         };
-        Self { secrets: terms.secrets.into_iter().map(secret).collect(), limits: terms.limits.unwrap_or_default() }
+        Self {
+            secrets: access_policy.secrets.into_iter().map(secret).collect(),
+            limits: access_policy.limits.unwrap_or_default(),
+        }
     }
 
     /// These in the place of `old`, with its keys where they have none.
@@ -66,14 +69,14 @@ impl Terms {
     }
 
     /// As they were given, without keys.
-    pub fn describe(&self) -> pb::Terms {
+    pub fn describe(&self) -> pb::AccessPolicy {
         let secret = |(host, HostSecret { name, version, .. }): (&String, &HostSecret)| pb::HostSecret {
             host: host.clone(),
             name: name.clone(),
             version: version.clone(),
             keys: None,
         };
-        pb::Terms { secrets: self.secrets.iter().map(secret).collect(), limits: Some(self.limits) }
+        pb::AccessPolicy { secrets: self.secrets.iter().map(secret).collect(), limits: Some(self.limits) }
     }
 }
 
@@ -81,28 +84,28 @@ impl Terms {
 mod tests {
     use super::*;
 
-    fn terms(name: &str, version: &str, keys: pb::Keys) -> Terms {
+    fn access_policy(name: &str, version: &str, keys: pb::Keys) -> AccessPolicy {
         let secret = pb::HostSecret {
             host: "h".to_owned(),
             name: name.to_owned(),
             version: version.to_owned(),
             keys: Some(keys),
         };
-        Terms::parse(pb::Terms { secrets: vec![secret], limits: None })
+        AccessPolicy::parse(pb::AccessPolicy { secrets: vec![secret], limits: None })
     }
 
     #[test]
     fn a_secret_that_goes_or_is_spoilt_neither_opens_a_volume_nor_locks_its_host_out() {
         let keys = Keys::generate(false).unwrap();
-        let good = terms("s", "1", keys.to_message());
+        let good = access_policy("s", "1", keys.to_message());
         assert_eq!((good.keys_of("h"), good.keys_of("other")), (Some(keys.clone()), Some(Keys::default())));
         assert_eq!((good.problems().count(), good.describe().secrets[0].keys.clone()), (0, None));
         let spoilt = pb::Keys { dhchap: "DHHC-1:00:x:".to_owned(), ..pb::Keys::default() };
         for (version, given) in [("", pb::Keys::default()), ("2", pb::Keys::default()), ("2", spoilt)] {
-            let bad = terms("s", version, given.clone());
+            let bad = access_policy("s", version, given.clone());
             assert_eq!((bad.keys_of("h"), bad.problems().count()), (None, 1));
             assert_eq!(bad.clone().after(&bad.after(&good)).keys_of("h"), Some(keys.clone()));
-            assert_eq!(terms("another", version, given).after(&good).keys_of("h"), None);
+            assert_eq!(access_policy("another", version, given).after(&good).keys_of("h"), None);
         }
     }
 }

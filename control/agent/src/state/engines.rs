@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use addax_api::access::Frontend;
 use serde::{Deserialize, Serialize};
 
-use super::Terms;
+use super::AccessPolicy;
 use super::table::{Row, Table};
 use crate::keys::Keys;
 use crate::rpc::MirrorOptions;
@@ -53,8 +53,8 @@ pub struct EngineWish {
     /// Hosts that may connect.
     pub allowed_hosts: Vec<String>,
     /// On what terms they are served.
-    #[serde(default)]
-    pub terms: Terms,
+    #[serde(default, rename = "terms")]
+    pub access_policy: AccessPolicy,
     /// How they reach it.
     #[serde(default)]
     pub frontend: Frontend,
@@ -103,7 +103,7 @@ impl EngineWish {
     /// Hosts that are let in, each with what it has to show.
     pub fn admitted_hosts(&self) -> BTreeMap<&str, Keys> {
         let welcome = self.allowed_hosts.iter().filter(|host| !self.must_detach.contains(*host));
-        welcome.filter_map(|host| Some((host.as_str(), self.terms.keys_of(host)?))).collect()
+        welcome.filter_map(|host| Some((host.as_str(), self.access_policy.keys_of(host)?))).collect()
     }
 
     /// Hosts that are not wanted any more have detached.

@@ -16,7 +16,7 @@ pub(crate) mod reserve;
 pub mod slots;
 mod table;
 
-pub use access_policy::Terms;
+pub use access_policy::AccessPolicy;
 pub use disks::{DiskIdentity, DiskRecord, DiskStore, DiskWish, Forming, Place};
 pub use engines::{EngineStore, EngineWish, MemberWish, Served};
 
@@ -232,11 +232,11 @@ pub struct ReplicaRecord {
     #[serde(default)]
     pub lineage: String,
     /// The promoted epoch; 0 before the first promote.
-    #[serde(default)]
-    pub promoted_epoch: u64,
+    #[serde(default, rename = "promotedEpoch")]
+    pub activated_epoch: u64,
     /// The promoted engine instance.
-    #[serde(default)]
-    pub promoted_instance: String,
+    #[serde(default, rename = "promotedInstance")]
+    pub activated_incarnation: String,
     /// Seconds since 1970 when it was made.
     #[serde(default)]
     pub created: u64,
@@ -250,8 +250,8 @@ pub struct ReplicaRecord {
     #[serde(default)]
     pub head: String,
     /// The snapshot that this began as; empty for the one that it was made with.
-    #[serde(default)]
-    pub head_of: String,
+    #[serde(default, rename = "headOf")]
+    pub head_parent: String,
     /// Name of the lvol of its data, when that is not the replica's.
     #[serde(default)]
     pub lvol_name: Option<String>,
@@ -284,7 +284,7 @@ pub struct ReplicaRecord {
 impl ReplicaRecord {
     /// Whether it never was promoted, so that it holds no data of any volume.
     pub fn is_fresh(&self) -> bool {
-        self.promoted_epoch == 0
+        self.activated_epoch == 0
     }
 
     /// The snapshot that its data began as, once it is made.
@@ -373,7 +373,7 @@ pub(crate) mod tests {
         assert_eq!(cached_replica(dir.path(), "r1"), None);
         let mut record = record("r1");
         cache_replica(dir.path(), &record).unwrap();
-        record.promoted_epoch = 3;
+        record.activated_epoch = 3;
         cache_replica(dir.path(), &record).unwrap();
         assert_eq!(cached_replicas(dir.path()), [record]);
         remove_replica(dir.path(), "r1").unwrap();
@@ -421,5 +421,14 @@ pub(crate) mod tests {
     #[test]
     fn a_record_of_another_replica_is_ignored() {
         assert_eq!(parse_record("r1", record("r2").to_json().as_bytes()), None);
+    }
+
+    #[test]
+    fn renamed_fields_keep_their_stored_keys() {
+        let replica = serde_json::to_value(record("r1")).unwrap();
+        let stored_keys = ["promotedEpoch", "promotedInstance", "headOf"];
+        assert!(stored_keys.iter().all(|key| replica.get(key).is_some()), "{replica}");
+        let engine = serde_json::to_value(EngineWish::default()).unwrap();
+        assert!(engine.get("terms").is_some(), "{engine}");
     }
 }

@@ -71,9 +71,9 @@ impl Choice {
         gives_up
     }
 
-    pub(super) fn told(&self) -> Option<pb::Program> {
+    pub(super) fn told(&self) -> Option<pb::ImageState> {
         let Self { wanted, proven, error, running, is_stock, .. } = self.clone();
-        (!is_stock).then_some(pb::Program { wanted, running, error, proven })
+        (!is_stock).then_some(pb::ImageState { desired: wanted, running, error, last_known_good: proven })
     }
 }
 

@@ -86,7 +86,7 @@ impl Images {
 
     /// Takes a copy of a program, in the place of another one of that name unless that `is_used`.
     pub(crate) async fn put(&self, request: pb::PutImageRequest, is_used: bool) -> Result<(), AgentError> {
-        let pb::PutImageRequest { name, program, sha256 } = request;
+        let pb::PutImageRequest { name, binary: program, sha256 } = request;
         if addax_api::name::validate_node_name(&name).is_err() {
             return Err(AgentError::Invalid {
                 field: "name",

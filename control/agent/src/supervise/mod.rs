@@ -170,7 +170,7 @@ pub struct PlaneStatus {
     /// Processes started after the first.
     pub restarts: u32,
     /// Which image it is; `None` when it is a stock data plane, or somebody else runs it.
-    pub program: Option<pb::Program>,
+    pub program: Option<pb::ImageState>,
 }
 
 /// Why a data plane did not come up.
@@ -434,7 +434,7 @@ impl Supervisor {
             let mut instance = format!("pid-{}-{}", process.pid, process.start_time);
             if !is_stock {
                 let info = client.addax_get_info().await?;
-                instance = info.engine_instance;
+                instance = info.engine_incarnation;
                 version = format!("addax-engine {}", info.version);
             } else {
                 tracing::warn!(%version, "this data plane has no mirror: engines here are its raid1, as best effort");

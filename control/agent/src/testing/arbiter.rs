@@ -200,7 +200,7 @@ impl Arbiter for MemoryArbiter {
             let mut store = self.lock();
             match store.records.get(volume).filter(|_| !store.away) {
                 None => Concluded::Unknown,
-                Some((_, record)) if record.engine_instance.as_str() != instance => Concluded::Refused,
+                Some((_, record)) if record.engine_incarnation.as_str() != instance => Concluded::Refused,
                 Some(_) => {
                     store.reservations.insert(volume.to_owned(), next.clone());
                     Concluded::Done
@@ -225,7 +225,7 @@ impl Arbiter for MemoryArbiter {
             }
             store.write(volume, conclusion.config.clone());
             let told = store.told.entry(volume.to_owned()).or_default();
-            told.discarded = conclusion.set_aside(&told.discarded);
+            told.quarantined = conclusion.set_aside(&told.quarantined);
             addax_api::recovery::append(&mut told.accounts, conclusion.account.clone());
             Concluded::Done
         })
@@ -243,7 +243,7 @@ mod tests {
         let record = VolumeConfig {
             lineage: "l".to_owned(),
             epoch: 1,
-            engine_instance: "e".to_owned(),
+            engine_incarnation: "e".to_owned(),
             config_number: number,
             in_sync: in_sync.iter().map(|name| (*name).to_owned()).collect(),
             rebuilding: Vec::new(),
@@ -285,7 +285,8 @@ mod tests {
             assert_eq!(arbiter.record_checkpoints("v", &with(base.clone(), 5)).await, Concluded::Done);
             assert_eq!(arbiter.get("v").unwrap(), with(leave.clone(), 7));
         }
-        let other = Config { engine_instance: mirror_core::EngineInstance::new("other").unwrap(), ..with(base, 9) };
+        let other =
+            Config { engine_incarnation: mirror_core::EngineIncarnation::new("other").unwrap(), ..with(base, 9) };
         assert_eq!(arbiter.record_checkpoints("v", &other).await, Concluded::Refused);
     }
 

@@ -271,7 +271,7 @@ impl FakePlane {
             "addax_mirror_close" => self.close_mirror(&params).await,
             "addax_mirror_expand" => self.expand_mirror(&params).await,
             "bdev_nvme_attach_controller" => self.attach(&params),
-            "addax_mirror_read_meta" => self.read_meta(&method, &params),
+            "addax_mirror_read_metadata" => self.read_meta(&method, &params),
             "addax_mirror_create" => {
                 self.write_superblocks(&params);
                 self.state.lock().unwrap().call(&method, &params)
@@ -289,7 +289,7 @@ impl FakePlane {
         let geometry = mirror_core::format::Geometry::for_volume(config.size / 4096, 4096).unwrap();
         for leg in params["legs"].as_array().unwrap().iter().filter(|leg| !leg["meta_bdev_name"].is_null()) {
             let certain = params["hosts_must_detach"] == json!(false) && leg["changed"] != json!(true);
-            let instance = leg["instance"].as_str().filter(|_| certain).unwrap_or_default().to_owned();
+            let instance = leg["boot_id"].as_str().filter(|_| certain).unwrap_or_default().to_owned();
             let replica = leg["replica"].as_str().unwrap();
             let superblock = Superblock {
                 volume: mirror_core::VolumeId::new(params["volume"].as_str().unwrap()).unwrap(),
@@ -527,11 +527,11 @@ impl FakeState {
     /// A mirror asks for a swap.
     fn propose(&mut self, name: &str, next: Value) {
         let mirror = self.mirrors.get_mut(name).unwrap();
-        let pending = json!({"swap": mirror.next_swap, "next": next, "reason": "test"});
+        let pending = json!({"update": mirror.next_swap, "next": next, "reason": "test"});
         mirror.next_swap += 1;
         mirror.pending = Some(pending.clone());
         let mut event = pending;
-        event["type"] = json!("swap");
+        event["type"] = json!("membership_update");
         event["name"] = json!(name);
         self.event(event);
     }
@@ -599,7 +599,9 @@ impl FakeState {
             }
             "spdk_get_version" => Ok(json!({"version": "fake 1"})),
             "framework_wait_init" | "nvmf_create_transport" => yes,
-            "addax_get_info" => Ok(json!({"engine_instance": self.instance, "version": "0", "features": ["mirror"]})),
+            "addax_get_info" => {
+                Ok(json!({"engine_incarnation": self.instance, "version": "0", "features": ["mirror"]}))
+            }
             "nvmf_get_transports" => Ok(json!([])),
             "bdev_get_bdevs" if params.is_null() => Ok(self.all_bdevs().into_values().collect()),
             "bdev_get_bdevs" => match self.all_bdevs().remove(&name) {
@@ -886,7 +888,7 @@ impl FakeState {
                     let member = in_sync.iter().any(|name| leg["replica"] == json!(name));
                     let state = if member { "in_sync" } else { "rebuilding" };
                     json!({"replica": leg["replica"], "bdev_name": leg["bdev_name"], "state": state,
-                        "instance": leg["instance"].as_str().unwrap_or_default()})
+                        "boot_id": leg["boot_id"].as_str().unwrap_or_default()})
                 };
                 let legs = params["legs"].as_array().unwrap().iter().map(leg).collect();
                 let config = params["config"].clone();
@@ -896,7 +898,7 @@ impl FakeState {
                 self.mirrors.insert(name.to_owned(), mirror);
                 Ok(json!(name))
             }
-            "addax_mirror_read_meta" => {
+            "addax_mirror_read_metadata" => {
                 let device = params["bdev_name"].as_str().unwrap();
                 let bytes = params["blocks"].as_u64().unwrap() as usize * 4096;
                 let is_of = |of: &String| device == of || device.contains(&format!(".{of}."));
@@ -906,10 +908,10 @@ impl FakeState {
                 held.resize(bytes, 0);
                 Ok(json!({"data": base64::Engine::encode(&base64::engine::general_purpose::STANDARD, held)}))
             }
-            "addax_mirror_set_instance" => {
+            "addax_mirror_set_boot_id" => {
                 let mirror = self.mirrors.get_mut(name).ok_or_else(absent)?;
                 let leg = mirror.legs.iter_mut().find(|leg| leg["replica"] == params["replica"]);
-                leg.ok_or_else(absent)?["instance"] = params["instance"].clone();
+                leg.ok_or_else(absent)?["boot_id"] = params["boot_id"].clone();
                 yes
             }
             "addax_mirror_hosts_detached" => {
@@ -919,7 +921,7 @@ impl FakeState {
             "addax_mirror_get" => {
                 let entry = |(name, mirror): (&String, &FakeMirror)| {
                     json!({"name": name, "volume": name, "state": mirror.state, "config": mirror.config,
-                        "legs": mirror.legs, "pending_swap": mirror.pending,
+                        "legs": mirror.legs, "pending_update": mirror.pending,
                         "hosts_must_detach": mirror.hosts_must_detach})
                 };
                 if !self.mirrors.contains_key(name) {
@@ -947,7 +949,7 @@ impl FakeState {
                 }
                 yes
             }
-            "addax_mirror_swap_answer" => {
+            "addax_mirror_complete_update" => {
                 let mirror = self.mirrors.get_mut(name).ok_or_else(absent)?;
                 let pending = mirror.pending.take().ok_or((-22, "no such swap".to_owned()))?;
                 match params["outcome"].as_str().unwrap() {
@@ -956,10 +958,10 @@ impl FakeState {
                     // Asked again under a new number, as the core does.
                     _ => {
                         let mut again = pending;
-                        again["swap"] = json!(mirror.next_swap);
+                        again["update"] = json!(mirror.next_swap);
                         mirror.next_swap += 1;
                         mirror.pending = Some(again.clone());
-                        again["type"] = json!("swap");
+                        again["type"] = json!("membership_update");
                         again["name"] = json!(name);
                         self.event(again);
                         return yes;

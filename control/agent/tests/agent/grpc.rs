@@ -118,7 +118,7 @@ async fn only_holders_of_a_certificate_of_the_authority_get_in() {
     let mut disks = pb::disks_client::DisksClient::new(running.channel().await);
     disks.put_disk(disk()).await.unwrap();
     let listed = disks.list_disks(pb::ListDisksRequest {}).await.unwrap().into_inner().disks;
-    assert!(listed.len() == 1 && listed[0].wish == Some(disk()) && listed[0].uuid.is_empty(), "{listed:?}");
+    assert!(listed.len() == 1 && listed[0].spec == Some(disk()) && listed[0].uuid.is_empty(), "{listed:?}");
 
     let ca = tonic::transport::Certificate::from_pem(std::fs::read(&running.tls.ca).unwrap());
     let anonymous = ClientTlsConfig::new().ca_certificate(ca.clone());
@@ -160,7 +160,7 @@ async fn watchers_see_what_is_there_and_then_what_changes() {
     disks.remove_disk(pb::RemoveDiskRequest { name: "d".to_owned(), release: false }).await.unwrap();
     let gone = async {
         while let Some(event) = stream.message().await.unwrap() {
-            if event.object == Some(Object::DiskGone("d".to_owned())) {
+            if event.object == Some(Object::DiskRemoved("d".to_owned())) {
                 return;
             }
         }
@@ -168,7 +168,7 @@ async fn watchers_see_what_is_there_and_then_what_changes() {
     };
     tokio::time::timeout(Duration::from_secs(30), gone).await.unwrap();
     let info = events.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
-    assert!(info.data_plane_instance.is_empty() && !info.has_mirror);
+    assert!(info.data_plane_incarnation.is_empty() && !info.has_mirror);
     // The agent's end ends the stream.
     running.shutdown.cancel();
     running.served.await.unwrap().unwrap();
@@ -195,15 +195,15 @@ async fn errors_have_the_codes_of_the_interface() {
     // Its disk is not there without a data plane.
     let status = replicas.start_replica(replica(true)).await.unwrap_err();
     assert!(status.code() == Code::Unavailable && status.message().contains("data plane"), "{status}");
-    let promote = pb::PromoteReplicaRequest {
+    let promote = pb::ActivateReplicaRequest {
         name: "v-r-1".to_owned(),
         volume: "v".to_owned(),
         epoch: 1,
-        engine_instance: "e".to_owned(),
+        engine_incarnation: "e".to_owned(),
         lineage: "l".to_owned(),
         ..Default::default()
     };
-    assert_eq!(code(replicas.promote_replica(promote).await.unwrap_err()), Code::NotFound);
+    assert_eq!(code(replicas.activate_replica(promote).await.unwrap_err()), Code::NotFound);
     let absent = pb::GetEngineRequest { volume: "v".to_owned() };
     assert_eq!(code(engines.get_engine(absent).await.unwrap_err()), Code::NotFound);
     let absent = pb::StopEngineRequest { volume: "v".to_owned() };

@@ -105,15 +105,15 @@ impl Node {
     }
 
     async fn promote(&mut self, epoch: u64, instance: &str) -> Result<pb::Replica, tonic::Status> {
-        let request = pb::PromoteReplicaRequest {
+        let request = pb::ActivateReplicaRequest {
             name: "v-r-1".to_owned(),
             volume: "v".to_owned(),
             epoch,
-            engine_instance: instance.to_owned(),
+            engine_incarnation: instance.to_owned(),
             lineage: "l".to_owned(),
             ..Default::default()
         };
-        self.replicas.promote_replica(request).await.map(tonic::Response::into_inner)
+        self.replicas.activate_replica(request).await.map(tonic::Response::into_inner)
     }
 
     /// Whether the replica accepts writes from the engine with this epoch and instance.
@@ -170,7 +170,7 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
 #[ignore = "needs SPDK_DIR"]
 async fn a_stock_spdk_tgt_is_a_full_replica_node() {
     let mut node = Node::start(spdk_tgt()).await;
-    let info = node.info("up", |info| !info.data_plane_instance.is_empty()).await;
+    let info = node.info("up", |info| !info.data_plane_incarnation.is_empty()).await;
     assert!(info.data_plane.starts_with("SPDK") && !info.has_mirror, "{info:?}");
     check_replica_rules(&mut node, &info).await;
 
@@ -180,7 +180,7 @@ async fn a_stock_spdk_tgt_is_a_full_replica_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn addax_engine_is_a_replica_node_by_the_same_rules() {
     let mut node = Node::start(engine()).await;
-    let info = node.info("up", |info| !info.data_plane_instance.is_empty()).await;
+    let info = node.info("up", |info| !info.data_plane_incarnation.is_empty()).await;
     assert!(info.data_plane.starts_with("addax-engine") && info.has_mirror, "{info:?}");
     check_replica_rules(&mut node, &info).await;
     finish(node).await;
@@ -212,8 +212,9 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
     // kill -9: back by itself, with nobody on the allow-list.
     let pid = pid(node.dir.path()).unwrap();
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
-    let first = info.data_plane_instance.clone();
-    let second = node.info("restarted", |i| !i.data_plane_instance.is_empty() && i.data_plane_instance != first).await;
+    let first = info.data_plane_incarnation.clone();
+    let second =
+        node.info("restarted", |i| !i.data_plane_incarnation.is_empty() && i.data_plane_incarnation != first).await;
     assert_eq!(second.data_plane_restarts, 1);
     node.running().await;
     assert!(!node.is_let_in(2, "e2").await, "let in after a restart without a promote");
@@ -227,9 +228,9 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
     node.disks = pb::disks_client::DisksClient::new(channel.clone());
     node.replicas = pb::replicas_client::ReplicasClient::new(channel.clone());
     node.events = pb::events_client::EventsClient::new(channel);
-    let adopted = node.info("adopted", |info| !info.data_plane_instance.is_empty()).await;
-    assert_eq!(adopted.data_plane_instance, second.data_plane_instance);
-    assert_eq!(node.running().await.promoted_epoch, 2);
+    let adopted = node.info("adopted", |info| !info.data_plane_incarnation.is_empty()).await;
+    assert_eq!(adopted.data_plane_incarnation, second.data_plane_incarnation);
+    assert_eq!(node.running().await.activated_epoch, 2);
     assert!(node.is_let_in(2, "e2").await);
 }
 
@@ -244,7 +245,7 @@ async fn finish(mut node: Node) {
     node.disks.remove_disk(remove.clone()).await.unwrap();
     // Its lvstore stays: not formatted again, but imported.
     assert!(node.put_disk(true, "NotEmpty").await.message.contains(&uuid));
-    assert_eq!(node.put_disk(false, "Found").await.uuid, uuid);
+    assert_eq!(node.put_disk(false, "LvstoreFound").await.uuid, uuid);
     let named = pb::PutDiskRequest { uuid: uuid.clone(), ..node.disk(false) };
     assert_eq!(node.put(named, "").await.uuid, uuid);
     node.disks.remove_disk(remove).await.unwrap();

@@ -91,7 +91,7 @@ impl std::str::FromStr for DataPlaneChoice {
         match path.canonicalize() {
             Ok(program) if program.is_file() => Ok(Self { node, program }),
             Ok(_) => Err(format!("{program} is not a program")),
-            Err(error) => Err(format!("{program}: {error}; [NODE=]PROGRAM is allowed")),
+            Err(error) => Err(format!("{program}: {error}; [NODE=]BINARY is allowed")),
         }
     }
 }
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(chosen, [false, true, false]);
         let absent = choice(&format!("node-9={}", program.display())).unwrap();
         assert!(cluster.choose_data_planes(&[absent]).unwrap_err().to_string().contains("node-9"));
-        assert!(choice("node-1=/no/such/program").unwrap_err().contains("[NODE=]PROGRAM"));
+        assert!(choice("node-1=/no/such/program").unwrap_err().contains("[NODE=]BINARY"));
         layout.save(&cluster).unwrap();
         assert_eq!(layout.load().unwrap(), Some(cluster));
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use addax_api::engine_image::{CONDITION_DEPLOYED, CONDITION_IN_USE};
 use addax_api::instance_manager::CONDITION_CURRENT;
+use addax_api::reason::{DeploymentReason, RolloutReason};
 use addax_api::setting::DEFAULT_ENGINE_IMAGE;
 use addax_api::{EngineImage, EngineImageSpec, InstanceManager, InstanceState, Setting};
 use anyhow::{Context, Result, bail, ensure};
@@ -32,7 +33,7 @@ pub enum EngineImageVerb {
         name: String,
         /// Where the program is on every node.
         #[arg(long)]
-        program: PathBuf,
+        binary: PathBuf,
         /// Its SHA-256; that of the file on this machine unless given.
         #[arg(long)]
         sha256: Option<String>,
@@ -59,25 +60,24 @@ pub async fn run(client: &Client, verb: EngineImageVerb, format: Format, quiet: 
     let images = api::<EngineImage>(client);
     match verb {
         EngineImageVerb::Ls => {}
-        EngineImageVerb::Add { name, program, sha256 } => {
+        EngineImageVerb::Add { name, binary, sha256 } => {
             let read = || {
-                std::fs::read(&program)
-                    .with_context(|| format!("read {}, since no --sha256 is given", program.display()))
+                std::fs::read(&binary).with_context(|| format!("read {}, since no --sha256 is given", binary.display()))
             };
             let sha256 =
                 sha256.map_or_else(|| read().map(|bytes| addax_agent::supervise::images::digest(&bytes)), Ok)?;
             let image = EngineImage::new(
                 &name,
-                EngineImageSpec { program: std::path::absolute(&program)?.display().to_string(), sha256 },
+                EngineImageSpec { binary: std::path::absolute(&binary)?.display().to_string(), sha256 },
             );
             images.patch(&name, &PatchParams::apply("addax").force(), &Patch::Apply(image)).await.map_err(api_error)?;
             let _bar = progress(quiet, format!("{name}: nodes take their copies"));
             let (reason, message) = wait_until(&images, &name, PATIENCE, "on all nodes", |image| {
                 let told = explained(&image?.status.as_ref()?.conditions, CONDITION_DEPLOYED);
-                matches!(told.0.as_str(), "Deployed" | "Refused").then_some(told)
+                (told.0 == DeploymentReason::Deployed || told.0 == DeploymentReason::Rejected).then_some(told)
             })
             .await?;
-            ensure!(reason == "Deployed", "{name}: {message}; nodes go on trying until it is removed");
+            ensure!(reason == DeploymentReason::Deployed, "{name}: {message}; nodes go on trying until it is removed");
         }
         EngineImageVerb::Use { name, timeout } => {
             if !name.is_empty() {
@@ -107,12 +107,12 @@ async fn follow(client: &Client, image: &str, seconds: u32, quiet: bool) -> Resu
         let next = agents.iter().find_map(|agent| {
             let status = agent.status.as_ref().filter(|status| status.current_state == InstanceState::Running)?;
             let (reason, message) = explained(&status.conditions, CONDITION_CURRENT);
-            (!reason.is_empty() && (status.image != image || reason != "Current"))
-                .then(|| (agent.name_any(), reason, message))
+            // A failure may still be that of the image before.
+            (!reason.is_empty() && (status.image != image || reason != RolloutReason::Current))
+                .then(|| (agent.name_any(), reason == RolloutReason::Failed && status.desired_image == image, message))
         });
-        let Some((node, reason, message)) = next else { return Ok(()) };
-        // A failure may still be that of the image before.
-        if reason == "Failed" && message.starts_with(&format!("'{image}'")) {
+        let Some((node, has_failed, message)) = next else { return Ok(()) };
+        if has_failed {
             bail!("{node} runs what it ran before, and no other node changes over: {message}");
         }
         ensure!(

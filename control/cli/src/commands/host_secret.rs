@@ -55,7 +55,7 @@ pub enum HostSecretVerb {
         /// Name of the Secret.
         name: String,
         /// Directory for the files. It is created if it does not exist.
-        #[arg(long, value_name = "FOLDER")]
+        #[arg(long, value_name = "DIR")]
         to: PathBuf,
     },
     /// List the Secrets that have keys of hosts, and the volumes that use them.
@@ -185,7 +185,8 @@ async fn users(client: &Client) -> Result<BTreeMap<String, Vec<String>>> {
     let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
     let engines = api::<Engine>(client).list(&ListParams::default()).await.map_err(api_error)?;
     let named = volumes.iter().map(|volume| (volume.name_any(), &volume.spec.host_secrets));
-    let attached = engines.iter().map(|engine| (engine.spec.volume_name.clone(), &engine.spec.terms.host_secrets));
+    let attached =
+        engines.iter().map(|engine| (engine.spec.volume_name.clone(), &engine.spec.access_policy.host_secrets));
     let mut users: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (volume, secrets) in named.chain(attached) {
         for secret in secrets.values() {

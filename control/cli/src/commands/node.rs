@@ -138,7 +138,7 @@ fn show(node: &Node, format: Format) -> Result<()> {
     println!();
     output::print(
         format,
-        &["disk", "type", "place", "ready", "schedulable", "size", "free", "scheduled", "replicas"],
+        &["disk", "type", "location", "ready", "schedulable", "size", "free", "scheduled", "replicas"],
         &disks,
         |(name, disk)| {
             let seen = status.disk_status.get(*name).cloned().unwrap_or_default();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use addax_api::Orphan;
-use addax_api::orphan::CONDITION_KEPT;
+use addax_api::orphan::CONDITION_RETAINED;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use kube::{Client, ResourceExt, api::ListParams};
@@ -27,7 +27,7 @@ pub enum OrphanVerb {
 
 pub async fn run(client: &Client, verb: OrphanVerb, format: Format) -> Result<()> {
     let orphans = api::<Orphan>(client);
-    let kept = |orphan: &Orphan| explained(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_KEPT);
+    let kept = |orphan: &Orphan| explained(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_RETAINED);
     if let OrphanVerb::Delete { name } = verb {
         patch_spec::<Orphan>(client, &name, given(&json!({"deleteData": true}))?).await?;
         let mut last = None;

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use addax_api::recovery::{RecoveryAccount, RecoveryAction, RecoveryOutcome, RecoveryRequest, find};
+use addax_api::recovery::{RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest, find};
 use addax_api::{Time, Volume, name};
 use anyhow::{Context, Result, bail, ensure};
 use jiff::{SignedDuration, Timestamp};
@@ -52,7 +52,7 @@ pub async fn run(client: &Client, ask: Ask, given: Option<String>, format: Forma
     put(&volumes, &ask.volume, &json!(request)).await?;
     let account = outcome(&volumes, &ask, &request.id).await?;
     bar.finish_and_clear();
-    if account.outcome == RecoveryOutcome::Refused {
+    if account.outcome == RecoveryOutcome::Rejected {
         bail!("{}: refused: {}", ask.volume, account.message);
     }
     match format {
@@ -134,7 +134,7 @@ pub(super) fn request(ask: &Ask) -> RecoveryRequest {
 }
 
 /// Waits for the history entry of a request, and removes the request.
-pub(super) async fn outcome(volumes: &Api<Volume>, ask: &Ask, id: &str) -> Result<RecoveryAccount> {
+pub(super) async fn outcome(volumes: &Api<Volume>, ask: &Ask, id: &str) -> Result<RecoveryHistoryEntry> {
     let until = tokio::time::Instant::now() + ask.limit;
     let answer = loop {
         let found = volumes.get_opt(&ask.volume).await.map_err(api_error)?;

@@ -220,7 +220,7 @@ async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<
     let Some(limit) = limit else { return require(client, job).await };
     let until = tokio::time::Instant::now() + limit;
     let begun = wait_until(&jobs, job, limit, "begun", |found| {
-        found.filter(|found| found.status.as_ref().is_some_and(|status| status.ran_now == request)).cloned()
+        found.filter(|found| found.status.as_ref().is_some_and(|status| status.last_run_now == request)).cloned()
     });
     let begun = begun.await?;
     loop {
@@ -264,8 +264,8 @@ fn row(job: &RecurringJob) -> Vec<String> {
         job.spec.time_zone.clone(),
         job.spec.groups.join(","),
         state,
-        time(status.run_at),
-        time(status.next_at),
+        time(status.last_schedule_time),
+        time(status.next_schedule_time),
     ]
 }
 

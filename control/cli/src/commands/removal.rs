@@ -8,7 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::node::{CONDITION_READY, NODE_MANAGER_DOWN};
+use addax_api::node::CONDITION_READY;
+use addax_api::reason::NodeReason;
 use addax_api::replica::CONDITION_DELETION_BLOCKED;
 use addax_api::{Node, Replica, Volume, condition};
 use addax_plan::loss::{self, Loss};
@@ -134,7 +135,7 @@ pub(super) async fn node(
         Some(node) => {
             let ready = node.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
             ensure!(
-                ready.is_none_or(|ready| ready.reason == NODE_MANAGER_DOWN),
+                ready.is_none_or(|ready| ready.reason == NodeReason::ManagerDown),
                 "node {name} was not removed because its manager is running, or stopped only seconds ago; move its replicas \
                  with `addax node evict {name}`, stop Addax on it, and run this command again"
             );

@@ -3,8 +3,9 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use addax_api::reason::SnapshotReason;
 use addax_api::revert::{RevertPhase, RevertRequest, RevertStatus};
-use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY, REASON_NO_SPACE};
+use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY};
 use addax_api::volume::SnapshotTree;
 use addax_api::{ConditionStatus, LABEL_VOLUME, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume, condition, name};
 use anyhow::{Context, Result, bail};
@@ -181,10 +182,10 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
     let waited = wait_until(&api::<Snapshot>(client), snapshot, limit, "taken", |found| {
         let status = found?.status.as_ref()?;
         (reason, message) = explained(&status.conditions, CONDITION_READY);
-        (status.ready || reason == REASON_NO_SPACE).then_some(())
+        (status.ready || reason == SnapshotReason::NoSpace).then_some(())
     })
     .await;
-    if reason == REASON_NO_SPACE {
+    if reason == SnapshotReason::NoSpace {
         delete(client, snapshot, None).await?;
         bail!("snapshot {snapshot} was not taken: {message}");
     }
@@ -231,7 +232,7 @@ async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) 
     let waited = waited.await;
     let revert = waited.map_err(|error| error.context(format!("{volume}: {last}; it may still succeed")))?;
     match revert.phase {
-        RevertPhase::Refused | RevertPhase::Failed => {
+        RevertPhase::Rejected | RevertPhase::Failed => {
             bail!("{volume}: {}: {}; the volume is as it was", revert.phase.as_str(), revert.message)
         }
         RevertPhase::Reverting | RevertPhase::Reverted => Ok(revert),
@@ -322,7 +323,7 @@ fn tree(snapshots: &[Snapshot], record: &SnapshotTree) -> Vec<Branch> {
     };
     let mut kept = taken.iter().filter(|snapshot| snapshot.metadata.deletion_timestamp.is_none());
     let since = kept.clone().rfind(|snapshot| is(snapshot, |status, record| status.head == record.head));
-    let reverted_to = || kept.find(|snapshot| is(snapshot, |status, record| status.uuid == record.head_of));
+    let reverted_to = || kept.find(|snapshot| is(snapshot, |status, record| status.uuid == record.head_parent));
     let last = since.or_else(reverted_to).map(|snapshot| snapshot.name_any()).unwrap_or_default();
     let known = |name: &str| taken.iter().any(|snapshot| snapshot.name_any() == name);
     let root = |snapshot: &&&Snapshot| !known(&parent(snapshot));
@@ -427,7 +428,7 @@ mod tests {
         let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: "v".to_owned(), ..SnapshotSpec::default() });
         let mut status = SnapshotStatus { uuid: name.to_owned(), tree_version: version, ..SnapshotStatus::default() };
         status.parent = parent.to_owned();
-        condition::set(&mut status.conditions, CONDITION_READY, true, "Taken", "", jiff::Timestamp::UNIX_EPOCH);
+        condition::set(&mut status.conditions, CONDITION_READY, true, "Created", "", jiff::Timestamp::UNIX_EPOCH);
         snapshot.status = Some(status);
         snapshot
     }
@@ -449,7 +450,7 @@ mod tests {
 
     #[test]
     fn after_a_revert_it_follows_the_snapshot_that_it_was_reverted_to_until_another_one_is_taken() {
-        let mut record = SnapshotTree { head: "h".to_owned(), head_of: "a".to_owned(), ..SnapshotTree::default() };
+        let mut record = SnapshotTree { head: "h".to_owned(), head_parent: "a".to_owned(), ..SnapshotTree::default() };
         let mut all = vec![taken("a", 1, ""), taken("b", 2, "a")];
         let text = draw("v", &tree(&all, &record));
         assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ (the volume as it is now)\n");
@@ -458,7 +459,7 @@ mod tests {
         all.push(since);
         assert!(draw("v", &tree(&all, &record)).ends_with("└─ c  Taken, 0 B\n   └─ (the volume as it is now)\n"));
         // The snapshot that it was reverted to is gone.
-        record = SnapshotTree { head: "i".to_owned(), head_of: "gone".to_owned(), ..record };
+        record = SnapshotTree { head: "i".to_owned(), head_parent: "gone".to_owned(), ..record };
         assert!(draw("v", &tree(&all, &record)).ends_with("\n└─ (the volume as it is now)\n"));
     }
 

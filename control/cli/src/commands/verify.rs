@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use addax_api::Volume;
-use addax_api::integrity::{Damage, DamageOutcome, VerifyPhase, VerifyRequest, VerifyStatus};
+use addax_api::integrity::{Corruption, CorruptionOutcome, VerifyPhase, VerifyRequest, VerifyStatus};
 use addax_api::volume::VolumeState;
 use anyhow::{Context, Result, bail};
 use indicatif::ProgressBar;
@@ -25,7 +25,7 @@ struct Outcome {
     #[serde(flatten)]
     verify: VerifyStatus,
     /// The latest places that were damaged, also those that reads found before.
-    damage: Vec<Damage>,
+    corruptions: Vec<Corruption>,
     /// Copies that keep no checksums.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     without_checksums: Vec<String>,
@@ -62,19 +62,19 @@ pub async fn run(
         let size = status.config.as_ref().map_or(0, |config| config.size);
         last = told(&verify, size);
         bar.set_message(format!("{volume}: {last}"));
-        let (volume, damage) = (volume.to_owned(), integrity.damage.clone());
+        let (volume, damage) = (volume.to_owned(), integrity.corruptions.clone());
         let without_checksums = integrity.without_checksums.clone();
-        (!verify.is_under_way()).then_some(Outcome { volume, verify, damage, without_checksums })
+        (!verify.is_under_way()).then_some(Outcome { volume, verify, corruptions: damage, without_checksums })
     });
     let waited = waited.await;
     let outcome = waited.map_err(|error| error.context(format!("{volume}: {last}; it goes on")))?;
     bar.finish_and_clear();
     let verify = outcome.verify.clone();
-    if verify.phase == VerifyPhase::Refused {
+    if verify.phase == VerifyPhase::Rejected {
         bail!("{volume}: refused: {}", verify.message);
     }
-    if format == Format::Table && !outcome.damage.is_empty() {
-        output::print(format, &PLACES, &outcome.damage, place)?;
+    if format == Format::Table && !outcome.corruptions.is_empty() {
+        output::print(format, &PLACES, &outcome.corruptions, place)?;
         println!();
     }
     output::print(format, &HEADER, &[outcome], row)?;
@@ -102,11 +102,11 @@ fn row(outcome: &Outcome) -> Vec<String> {
     [outcome.volume.clone(), verify.phase.as_str().to_owned()].into_iter().chain(sizes).collect()
 }
 
-fn place(place: &Damage) -> Vec<String> {
+fn place(place: &Corruption) -> Vec<String> {
     let outcome = match place.outcome {
-        DamageOutcome::Repaired => "repaired",
-        DamageOutcome::Lost => "lost",
-        DamageOutcome::Undecided => "undecided",
+        CorruptionOutcome::Repaired => "repaired",
+        CorruptionOutcome::Lost => "lost",
+        CorruptionOutcome::Undecided => "undecided",
     };
     vec![place.replica.clone(), place.offset.to_string(), bytes(place.length), outcome.to_owned()]
 }

@@ -251,7 +251,7 @@ pub enum VolumeVerb {
     },
     /// Remove a copy that was set aside, with its data.
     #[command(after_help = "Example: addax volume purge-discarded data --replica data-r-1a2b3c4d")]
-    PurgeDiscarded {
+    PurgeQuarantined {
         /// Name of the volume.
         name: String,
         /// The copy; `addax volume show` lists those that were set aside.
@@ -400,7 +400,7 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             let ask = Ask { lost, ..ask(name, RecoveryAction::Recover, timeout) };
             recovery::run(client, ask, yes_i_lose_writes, format, quiet).await
         }
-        VolumeVerb::PurgeDiscarded { name, replica, yes_i_lose_data, timeout } => {
+        VolumeVerb::PurgeQuarantined { name, replica, yes_i_lose_data, timeout } => {
             let ask = Ask { replica, ..ask(name, RecoveryAction::Purge, timeout) };
             recovery::run(client, ask, yes_i_lose_data, format, quiet).await
         }
@@ -443,7 +443,7 @@ pub async fn wait_created(client: &Client, volume: &str, limit: Duration) -> Res
         let status = found?.status.clone().unwrap_or_default();
         let scheduled = addax_api::condition::get(&status.conditions, addax_api::volume::CONDITION_SCHEDULED);
         // Its copies are being made, or have no place.
-        let initialised = addax_api::condition::get(&status.conditions, addax_api::volume::CONDITION_INITIALISED);
+        let initialised = addax_api::condition::get(&status.conditions, addax_api::volume::CONDITION_INITIALIZED);
         let open =
             [scheduled, initialised].into_iter().flatten().find(|c| c.status != addax_api::ConditionStatus::True);
         reason = open.map(|c| c.message.clone()).unwrap_or_default();
@@ -661,11 +661,11 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         }
     }
     for account in &status.recoveries {
-        let outcome = if account.outcome == RecoveryOutcome::Done { "done" } else { "refused" };
+        let outcome = if account.outcome == RecoveryOutcome::Done { "done" } else { "rejected" };
         let (action, by, at) = (account.action.as_str(), &account.requested_by, account.at.0);
         println!("{action} {outcome} at {at} for {by}: {}", account.message);
     }
-    for aside in &status.discarded {
+    for aside in &status.quarantined {
         let going = if aside.purging { ", being purged" } else { "" };
         println!("set aside at {} by {}: {}{going}", aside.at.0, aside.by, aside.replica);
     }

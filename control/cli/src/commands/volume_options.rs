@@ -22,7 +22,7 @@ pub struct Choices {
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     checksums: Option<bool>,
     /// How hosts reach it: by NVMe/TCP, or on its node by NBD, as a block device, or by vhost-user. Holds from the next attachment on.
-    #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "HOW")]
+    #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "MODE")]
     frontend: Option<String>,
     /// Let hosts fence each other by NVMe reservations. Holds from the next attachment on.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
@@ -31,10 +31,10 @@ pub struct Choices {
     #[serde(serialize_with = "given_limits")]
     qos: Limits,
     /// Whether a copy is kept on the node that serves the volume.
-    #[arg(long, value_parser = PossibleValuesParser::new(DataLocality::WORDS), value_name = "HOW")]
+    #[arg(long, value_parser = PossibleValuesParser::new(DataLocality::WORDS), value_name = "MODE")]
     data_locality: Option<String>,
     /// Whether copies move apart (least-effort), and also off full disks (best-effort).
-    #[arg(long = "auto-balance", value_parser = PossibleValuesParser::new(AutoBalance::WORDS), value_name = "HOW")]
+    #[arg(long = "auto-balance", value_parser = PossibleValuesParser::new(AutoBalance::WORDS), value_name = "MODE")]
     replica_auto_balance: Option<String>,
     /// Whether two copies may share a node when there is no other place.
     #[arg(long = "share-nodes", value_name = "BOOL")]
@@ -49,7 +49,7 @@ pub struct Choices {
     #[arg(long = "offline-rebuild", value_name = "BOOL")]
     offline_replica_rebuilding: Option<bool>,
     /// Whether its engine shares the node's process or has its own. Holds from the next attachment on.
-    #[arg(long, value_parser = PossibleValuesParser::new(Isolation::WORDS), value_name = "PER")]
+    #[arg(long, value_parser = PossibleValuesParser::new(Isolation::WORDS), value_name = "SCOPE")]
     isolation: Option<String>,
     /// The engine image of a process of its own; '' for the node's. One that has such a process changes over under I/O.
     #[arg(long, value_name = "NAME")]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use addax_api::access::{Frontend, Qos, Terms};
+use addax_api::access::{AccessPolicy, Frontend, Qos};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{InstanceState, ReplicaAddress};
@@ -120,13 +120,13 @@ async fn send(
             size_bytes,
             replicas,
             allowed_hosts,
-            terms,
+            access_policy,
             frontend,
             reservations,
             uuid,
             checksums,
             write_through,
-            encrypted_legs,
+            encrypt_replica_traffic,
             replica_count,
             own_process,
         } => {
@@ -138,13 +138,13 @@ async fn send(
                 size_bytes,
                 replicas,
                 allowed_hosts,
-                terms: Some(with_keys(store, terms)),
+                access_policy: Some(with_keys(store, access_policy)),
                 frontend: frontend_of(frontend).into(),
                 reservations,
                 uuid,
                 checksums,
                 write_through,
-                encrypted_legs,
+                encrypt_replica_traffic,
                 replica_count,
                 isolated,
                 image,
@@ -159,8 +159,12 @@ async fn send(
         AgentCall::RemoveReplica { volume, replica } => {
             engine(ask!(EnginesClient.remove_replica, pb::RemoveReplicaRequest { volume, replica }))
         }
-        AgentCall::SetAllowedHosts { volume, allowed_hosts, terms } => {
-            let message = pb::SetAllowedHostsRequest { volume, allowed_hosts, terms: Some(with_keys(store, terms)) };
+        AgentCall::SetAllowedHosts { volume, allowed_hosts, access_policy } => {
+            let message = pb::SetAllowedHostsRequest {
+                volume,
+                allowed_hosts,
+                access_policy: Some(with_keys(store, access_policy)),
+            };
             engine(ask!(EnginesClient.set_allowed_hosts, message))
         }
         AgentCall::SetReplicaCount { volume, count } => {
@@ -170,7 +174,8 @@ async fn send(
             engine(ask!(EnginesClient.trim_volume, pb::TrimVolumeRequest { volume, id }))
         }
         AgentCall::PutImage { name, program, sha256 } => {
-            let _: pb::ImageResponse = ask!(DataPlanesClient.put_image, pb::PutImageRequest { name, program, sha256 });
+            let _: pb::ImageResponse =
+                ask!(DataPlanesClient.put_image, pb::PutImageRequest { name, binary: program, sha256 });
             None
         }
         AgentCall::RemoveImage(name) => {
@@ -240,10 +245,10 @@ fn engine(engine: pb::Engine) -> Option<AgentChange> {
     Some(view::engine_change(engine, Timestamp::now()))
 }
 
-fn with_keys(store: &Datastore, Terms { host_secrets, qos }: Terms) -> pb::Terms {
+fn with_keys(store: &Datastore, AccessPolicy { host_secrets, qos }: AccessPolicy) -> pb::AccessPolicy {
     let Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds } =
         qos;
-    pb::Terms {
+    pb::AccessPolicy {
         secrets: host_secrets.into_iter().map(|(host, name)| store.host_secret(host, name)).collect(),
         limits: Some(pb::Limits {
             iops,
@@ -286,7 +291,7 @@ fn recover(recovery: Recovery) -> pb::RecoverVolumeRequest {
     };
     let known = |(replica, place): (String, Option<ReplicaAddress>)| match place {
         Some(address) => member(replica, address),
-        None => pb::Member { replica, ..pb::Member::default() },
+        None => pb::ReplicaEndpoint { replica, ..pb::ReplicaEndpoint::default() },
     };
     pb::RecoverVolumeRequest {
         volume: recovery.volume,
@@ -302,15 +307,15 @@ fn recover(recovery: Recovery) -> pb::RecoverVolumeRequest {
     }
 }
 
-fn delete_by(by: DeleteBy) -> pb::Record {
+fn delete_by(by: DeleteBy) -> pb::MembershipRecord {
     let DeleteBy { record, over } = by;
-    pb::Record {
+    pb::MembershipRecord {
         lineage: record.lineage,
         epoch: record.epoch,
         config_number: record.config_number,
         in_sync: record.in_sync,
         rebuilding: record.rebuilding,
-        over,
+        former_lineages: over,
     }
 }
 
@@ -319,7 +324,7 @@ fn bytes(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or(0)
 }
 
-fn member(replica: String, address: ReplicaAddress) -> pb::Member {
+fn member(replica: String, address: ReplicaAddress) -> pb::ReplicaEndpoint {
     let ReplicaAddress { agent, traddr, trsvcid, nqn } = address;
-    pb::Member { replica, agent, address: Some(pb::Address { traddr, trsvcid: trsvcid.into(), nqn }) }
+    pb::ReplicaEndpoint { replica, agent, address: Some(pb::Address { traddr, trsvcid: trsvcid.into(), nqn }) }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use addax_api::access::{Qos, Terms};
+use addax_api::access::{AccessPolicy, Qos};
 use addax_api::engine::FailureCause;
-use addax_api::integrity::{Damage, DamageOutcome};
+use addax_api::integrity::{Corruption, CorruptionOutcome};
 use addax_api::node::{DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
@@ -29,17 +29,17 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
         Object::Replica(replica) => replica_change(replica, now),
         Object::Engine(engine) => engine_change(engine, now),
         Object::Disk(disk) => disk_change(disk),
-        Object::DiskGone(name) => AgentChange::Disk(name, None),
-        Object::ReplicaGone(name) => AgentChange::Replica(name, None),
-        Object::EngineGone(volume) => AgentChange::Engine(volume, None),
+        Object::DiskRemoved(name) => AgentChange::Disk(name, None),
+        Object::ReplicaRemoved(name) => AgentChange::Replica(name, None),
+        Object::EngineRemoved(volume) => AgentChange::Engine(volume, None),
         Object::Info(info) => AgentChange::Info {
             data_plane: info.data_plane,
-            data_plane_instance: info.data_plane_instance,
+            data_plane_incarnation: info.data_plane_incarnation,
             api_version: API_VERSION,
             rebuild_limit: info.rebuild_limit,
             software: Software {
                 version: info.version,
-                program: info.program.map(program),
+                program: info.image_state.map(program),
                 images: info.images.into_iter().map(|image| (image.name, (image.sha256, image.version))).collect(),
             },
         },
@@ -63,14 +63,14 @@ pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChang
         snapshots: replica.snapshots.map(snapshots),
         copying: replica.copying.map(copying),
         label: replica.description.map(|description| ReplicaLabel {
-            epoch: replica.promoted_epoch,
+            epoch: replica.activated_epoch,
             head: replica.head,
-            head_of: replica.head_of,
+            head_parent: replica.head_parent,
             description,
             ..ReplicaLabel::default()
         }),
         checked: replica.checked.map(rollback),
-        data_plane_instance: replica.data_plane_instance,
+        data_plane_incarnation: replica.data_plane_incarnation,
         changed_at: now,
     };
     AgentChange::Replica(replica.name, Some(seen))
@@ -104,26 +104,26 @@ pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
         address: engine.address.and_then(address),
         message: engine.message,
         epoch: engine.epoch,
-        engine_instance: engine.engine_instance,
+        engine_incarnation: engine.engine_incarnation,
         best_effort: match (engine.best_effort, engine.flushes_ignored) {
             (true, _) => Some(ConsistencyReason::Raid1Engine),
             (false, ignored) => ignored.then_some(ConsistencyReason::FlushesIgnored),
         },
-        record_old: engine.record_old,
+        stale_record: engine.stale_record,
         rollbacks: engine.rollbacks.into_iter().map(|(replica, found)| (replica, rollback(found))).collect(),
         replica_count: engine.replica_count,
         replicas: engine.replicas.into_iter().map(|replica| member(replica, now)).collect(),
         allowed_hosts: engine.allowed_hosts,
-        access: access(engine.terms.unwrap_or_default(), engine.access_problem, engine.path),
+        access: access(engine.access_policy.unwrap_or_default(), engine.access_error, engine.path),
         integrity: engine.integrity.map(integrity),
-        program: engine.program.map(program),
+        program: engine.image_state.map(program),
         trim: engine.trim.map(trim),
         changed_at: now,
     };
     AgentChange::Engine(engine.volume, Some(seen))
 }
 
-fn access(pb::Terms { secrets, limits }: pb::Terms, problem: String, path: String) -> AgentAccess {
+fn access(pb::AccessPolicy { secrets, limits }: pb::AccessPolicy, problem: String, path: String) -> AgentAccess {
     let pb::Limits {
         iops,
         read_iops,
@@ -137,17 +137,17 @@ fn access(pb::Terms { secrets, limits }: pb::Terms, problem: String, path: Strin
         Qos { iops, read_iops, write_iops, mib_per_second, read_mib_per_second, write_mib_per_second, burst_seconds };
     let (host_secrets, versions) =
         secrets.into_iter().map(|one| ((one.host.clone(), one.name), (one.host, one.version))).unzip();
-    AgentAccess { terms: Terms { host_secrets, qos }, versions, problem, path }
+    AgentAccess { access_policy: AccessPolicy { host_secrets, qos }, versions, problem, path }
 }
 
-fn program(pb::Program { wanted, running, error, proven }: pb::Program) -> Program {
+fn program(pb::ImageState { desired: wanted, running, error, last_known_good: proven }: pb::ImageState) -> Program {
     Program { wanted, running, error, proven }
 }
 
 fn trim(told: pb::Trim) -> AgentTrim {
     AgentTrim {
         id: told.id,
-        is_over: told.is_over,
+        finished: told.finished,
         file_systems: told.file_systems,
         bytes: bytes(told.bytes),
         error: told.error,
@@ -155,12 +155,12 @@ fn trim(told: pb::Trim) -> AgentTrim {
 }
 
 fn integrity(told: pb::Integrity) -> AgentIntegrity {
-    let outcome = |place: &pb::Damage| match place.outcome() {
-        pb::DamageOutcome::Repaired => DamageOutcome::Repaired,
-        pb::DamageOutcome::Undecided => DamageOutcome::Undecided,
-        pb::DamageOutcome::Lost | pb::DamageOutcome::Unspecified => DamageOutcome::Lost,
+    let outcome = |place: &pb::Corruption| match place.outcome() {
+        pb::CorruptionOutcome::Repaired => CorruptionOutcome::Repaired,
+        pb::CorruptionOutcome::Undecided => CorruptionOutcome::Undecided,
+        pb::CorruptionOutcome::Lost | pb::CorruptionOutcome::Unspecified => CorruptionOutcome::Lost,
     };
-    let place = |place: pb::Damage| Damage {
+    let place = |place: pb::Corruption| Corruption {
         outcome: outcome(&place),
         replica: place.replica,
         offset: bytes(place.offset),
@@ -169,14 +169,14 @@ fn integrity(told: pb::Integrity) -> AgentIntegrity {
     AgentIntegrity {
         checksums: told.checksums,
         without_checksums: told.without_checksums,
-        pass: told.pass,
-        is_over: told.is_over,
+        pass: told.scrub_id,
+        finished: told.finished,
         position: bytes(told.position),
         repaired: bytes(told.repaired),
         lost: bytes(told.lost),
         undecided: bytes(told.undecided),
-        damaged: told.damaged,
-        damage: told.damage.into_iter().map(place).collect(),
+        damaged: told.corrupted,
+        corruptions: told.corruptions.into_iter().map(place).collect(),
     }
 }
 
@@ -184,7 +184,7 @@ fn integrity(told: pb::Integrity) -> AgentIntegrity {
 pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
     let lvol = |lvol: pb::Lvol| (lvol.name, UnmanagedLvol { uuid: lvol.uuid, size: bytes(lvol.size_bytes) });
     let seen = AgentDisk {
-        wish: disk.wish.map(wish).unwrap_or_default(),
+        wish: disk.spec.map(wish).unwrap_or_default(),
         uuid: disk.uuid,
         found_uuid: disk.found_uuid,
         lvstore: disk.lvstore,
@@ -199,7 +199,7 @@ pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
         file_system: disk
             .file_system
             .map(|space| FileSystemSpace { size: bytes(space.size_bytes), available: bytes(space.available_bytes) }),
-        growth_error: disk.growth_error,
+        expansion_error: disk.expansion_error,
         unmanaged_bytes: bytes(disk.unmanaged_bytes),
         unmanaged_count: disk.unmanaged_count,
         snapshot_bytes: bytes(disk.snapshot_bytes),
@@ -221,7 +221,7 @@ fn wish(request: pb::PutDiskRequest) -> DiskWish {
         pb::DiskKind::Nvme => DiskType::Nvme,
         pb::DiskKind::File | pb::DiskKind::Unspecified => DiskType::File,
     };
-    let nvme = request.namespace_at.and_then(address).map(|at| RemoteNamespace {
+    let nvme = request.nvme_address.and_then(address).map(|at| RemoteNamespace {
         traddr: at.traddr,
         trsvcid: at.trsvcid,
         nqn: at.nqn,
@@ -249,13 +249,13 @@ pub(super) fn put_disk(name: String, wish: DiskWish) -> pb::PutDiskRequest {
         DiskType::Nvme => pb::DiskKind::Nvme,
     };
     let nsid = wish.nvme.as_ref().map_or(0, |at| at.nsid);
-    let namespace_at =
+    let nvme_address =
         wish.nvme.map(|at| pb::Address { traddr: at.traddr, trsvcid: u32::from(at.trsvcid), nqn: at.nqn });
     pb::PutDiskRequest {
         name,
         kind: kind.into(),
         path: wish.path,
-        namespace_at,
+        nvme_address,
         nsid,
         // The schema refuses sizes below zero.
         size_bytes: u64::try_from(wish.size).unwrap_or(0),

@@ -114,7 +114,7 @@ pub(crate) enum AgentChange {
         /// Name and version of the data plane.
         data_plane: String,
         /// The data-plane process; empty while it is down.
-        data_plane_instance: String,
+        data_plane_incarnation: String,
         /// Version of the agent's interface.
         api_version: u32,
         /// Bytes per second that its rebuilds keep to; 0 for any.
@@ -140,13 +140,17 @@ impl AgentChange {
             Self::Replica(name, replica) => put(&mut view.replicas, name, replica, keep_replica_time),
             Self::Engine(volume, engine) => put(&mut view.engines, volume, engine, keep_engine_time),
             Self::Disk(name, disk) => put(&mut view.disks, name, disk, |_, _| {}),
-            Self::Info { data_plane, data_plane_instance, api_version, rebuild_limit, software } => {
-                let old =
-                    (view.data_plane.clone(), view.data_plane_instance.clone(), view.api_version, view.rebuild_limit);
-                let new = (data_plane, data_plane_instance, api_version, rebuild_limit);
+            Self::Info { data_plane, data_plane_incarnation, api_version, rebuild_limit, software } => {
+                let old = (
+                    view.data_plane.clone(),
+                    view.data_plane_incarnation.clone(),
+                    view.api_version,
+                    view.rebuild_limit,
+                );
+                let new = (data_plane, data_plane_incarnation, api_version, rebuild_limit);
                 let differs = old != new || view.software != software;
                 view.software = software;
-                (view.data_plane, view.data_plane_instance, view.api_version, view.rebuild_limit) = new;
+                (view.data_plane, view.data_plane_incarnation, view.api_version, view.rebuild_limit) = new;
                 differs
             }
         }
@@ -179,7 +183,7 @@ fn keep_replica_time(old: &AgentReplica, new: &mut AgentReplica) {
 }
 
 fn keep_engine_time(old: &AgentEngine, new: &mut AgentEngine) {
-    if old.state == new.state && old.engine_instance == new.engine_instance {
+    if old.state == new.state && old.engine_incarnation == new.engine_incarnation {
         new.changed_at = old.changed_at;
     }
     for (name, member) in &mut new.replicas {
@@ -387,7 +391,7 @@ mod tests {
             copying: None,
             label: None,
             snapshots: None,
-            data_plane_instance: String::new(),
+            data_plane_incarnation: String::new(),
             changed_at: at(second),
         }
     }

@@ -50,8 +50,9 @@ pub(crate) fn needed_on_node<'a>(
     volume: Option<&'a Volume>,
     attachment: Option<&'a VolumeAttachment>,
 ) -> impl Iterator<Item = &'a String> {
-    let of_engine =
-        engine.filter(|engine| engine.spec.node_id == node).map(|engine| engine.spec.terms.host_secrets.values());
+    let of_engine = engine
+        .filter(|engine| engine.spec.node_id == node)
+        .map(|engine| engine.spec.access_policy.host_secrets.values());
     let tickets = attachment.into_iter().flat_map(|attachment| attachment.spec.tickets.values());
     let of_tickets = tickets.filter(move |ticket| ticket.node_id == node).flat_map(move |ticket| {
         volume.into_iter().flat_map(|volume| volume.spec.host_secrets.values()).chain([&ticket.parameters.host_secret])

@@ -61,8 +61,12 @@ pub(super) fn samples(observed: &Observed) -> Samples {
         node_samples(node, &mut samples);
     }
     for job in observed.recurring_jobs.iter().filter(|job| job.owner() == me) {
-        if let Some(at) = job.status.as_ref().and_then(|status| status.run_at.as_ref()) {
-            samples.add("recurring_job_last_run_seconds", &[("job", &job.name_any())], at.0.as_second() as f64);
+        if let Some(at) = job.status.as_ref().and_then(|status| status.last_schedule_time.as_ref()) {
+            samples.add(
+                "recurring_job_last_run_timestamp_seconds",
+                &[("job", &job.name_any())],
+                at.0.as_second() as f64,
+            );
         }
     }
     for agent in observed.agents.values().filter(|agent| agent.connected) {
@@ -87,11 +91,11 @@ fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
     samples.add("volume_robustness", &[own[0], ("robustness", status.robustness.as_str())], 1.0);
     samples.add("volume_attached", &own, flag(status.state == VolumeState::Attached && !status.maintenance));
     samples.add("volume_recovery_hold", &own, flag(condition::is_true(&status.conditions, CONDITION_RECOVERY_HOLD)));
-    samples.add("volume_copies_wanted", &own, f64::from(volume.spec.number_of_replicas));
+    samples.add("volume_replicas_desired", &own, f64::from(volume.spec.number_of_replicas));
     if let Some(config) = &status.config {
         samples.add("volume_size_bytes", &own, config.size as f64);
         samples.add("volume_used_bytes", &own, status.used_bytes as f64);
-        samples.add("volume_copies_in_sync", &own, config.in_sync.len() as f64);
+        samples.add("volume_replicas_in_sync", &own, config.in_sync.len() as f64);
     }
     let snapshots = observed.snapshots.of_volume(&name).filter_map(|snapshot| snapshot.status.as_ref());
     let usable: Vec<i64> = snapshots.filter(|status| status.ready).map(|status| status.allocated_bytes).collect();

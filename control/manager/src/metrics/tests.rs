@@ -41,8 +41,9 @@ fn store() -> Arc<Datastore> {
     });
     store.watched(node);
     let mut job = RecurringJob::new("nightly", RecurringJobSpec::new(Task::Snapshot, "@daily"));
-    let run_at = Some(Time(Timestamp::UNIX_EPOCH));
-    job.status = Some(RecurringJobStatus { owner_id: "n1".to_owned(), run_at, ..RecurringJobStatus::default() });
+    let last_schedule_time = Some(Time(Timestamp::UNIX_EPOCH));
+    job.status =
+        Some(RecurringJobStatus { owner_id: "n1".to_owned(), last_schedule_time, ..RecurringJobStatus::default() });
     store.watched(job);
     store.counters.passed(Kind::Volume, &Outcome::Conflict, Duration::from_millis(3));
     store.counters.interrupted("Volume");

@@ -172,7 +172,7 @@ fn rule_11_replicas_of_an_ended_lineage_are_excluded_and_cannot_be_forced_over_a
     assert!(status(&seen).recoveries[0].message.contains("not in sync") && status(&seen).config.is_none());
     request(&mut seen, RecoveryAction::ForceOpen, ALL[2], &[]);
     let config = status(&seen).config.as_ref().unwrap();
-    assert!(config.in_sync == ALL[2..] && config.epoch > 3 && !config.clean && status(&seen).discarded.len() == 2);
+    assert!(config.in_sync == ALL[2..] && config.epoch > 3 && !config.clean && status(&seen).quarantined.len() == 2);
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn rule_25_a_recovery_reads_a_replica_that_is_newer_than_the_restored_record() {
     update_record(&mut seen, "l", &ALL[..2]);
     let mut backup = seen.volumes.get("v").unwrap().clone();
     update_record(&mut seen, "l", &ALL);
-    backup.status.as_mut().unwrap().record_in_doubt = true;
+    backup.status.as_mut().unwrap().stale_record = true;
     seen.volumes.put(std::sync::Arc::new(backup));
     seen.replicas.remove(ALL[2]);
     assert!(recovery(&run(&mut seen)).replicas.iter().any(|(name, _)| name == ALL[2]));
@@ -279,5 +279,5 @@ fn a_deletion_that_orphans_the_replicas_keeps_their_data_and_snapshots() {
         .for_each(|name| seen.edit::<addax_api::Replica>(name, |replica| replica.metadata.owner_references = None));
     seen.edit::<Volume>("v", |volume| volume.metadata.deletion_timestamp = Some(Time(at(0))));
     assert_eq!(run(&mut seen), []);
-    assert_eq!(ALL.map(|name| kept(&seen, name).0), ["NoRecord"; 3]);
+    assert_eq!(ALL.map(|name| kept(&seen, name).0), ["NoMembershipRecord"; 3]);
 }

@@ -50,7 +50,8 @@ fn usable(snapshot: &Snapshot) -> Option<(&Snapshot, &SnapshotStatus)> {
 
 /// The snapshot of another volume as which the replica's data is to begin, until it does.
 fn begins_as<'a>(observed: &'a Observed, replica: &Replica) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
-    let wanted = Some(replica.spec.copy_of.as_str()).filter(|uuid| !uuid.is_empty() && !source::is_made(replica))?;
+    let wanted =
+        Some(replica.spec.full_clone_of.as_str()).filter(|uuid| !uuid.is_empty() && !source::is_made(replica))?;
     observed.snapshots.iter().filter_map(usable).find(|(_, status)| status.uuid == wanted)
 }
 
@@ -90,9 +91,9 @@ fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> O
         Some((name.clone(), agent.to_owned()))
     };
     let holders: Vec<(String, String)> =
-        status.replicas.iter().filter(|(_, holder)| holder.seen).filter_map(|(name, _)| address(name)).collect();
+        status.replicas.iter().filter(|(_, holder)| holder.reported).filter_map(|(name, _)| address(name)).collect();
     let parent = observed.snapshots.get(&status.parent).and_then(usable).map(|(_, parent)| parent);
-    if let Some(parent) = parent.filter(|parent| replica.spec.copy_of.is_empty() && has(parent, &own)) {
+    if let Some(parent) = parent.filter(|parent| replica.spec.full_clone_of.is_empty() && has(parent, &own)) {
         let both: Vec<(String, String)> = holders.iter().filter(|(name, _)| has(parent, name)).cloned().collect();
         if !both.is_empty() {
             return Some((parent.uuid.clone(), both));
@@ -103,7 +104,7 @@ fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> O
 
 /// Whether the replica's agent has reported that it holds the snapshot.
 pub(crate) fn has(status: &SnapshotStatus, replica: &str) -> bool {
-    status.replicas.get(replica).is_some_and(|holder| holder.seen)
+    status.replicas.get(replica).is_some_and(|holder| holder.reported)
 }
 
 /// Whether the replica missed the snapshot and has copied all of it from other replicas.

@@ -7,7 +7,7 @@ fn seen() -> Observed {
         let all_seen = move |status: &mut SnapshotStatus| {
             status.parent = parent.to_owned();
             status.size = 1 << 20;
-            status.replicas.values_mut().for_each(|holder| holder.seen = true);
+            status.replicas.values_mut().for_each(|holder| holder.reported = true);
         };
         snapshot(name, "v").taken(version, replicas).status(all_seen)
     };

@@ -13,7 +13,7 @@
 //! - At rest a plan is empty, or holds nothing but a [`Action::RequeueAt`].
 
 use addax_api::ResourceExt;
-use addax_api::access::{Frontend, Terms};
+use addax_api::access::{AccessPolicy, Frontend};
 use addax_api::recovery::RecoveryAction;
 use addax_api::replica::ReplicaSource;
 use addax_api::{
@@ -322,7 +322,7 @@ pub enum AgentCall {
         /// The hosts that may connect.
         allowed_hosts: Vec<String>,
         /// On what terms; their keys are added on the way.
-        terms: Terms,
+        access_policy: AccessPolicy,
         /// How they reach it.
         frontend: Frontend,
         /// Whether it offers them reservations.
@@ -334,7 +334,7 @@ pub enum AgentCall {
         /// Whether every write is durable before it is acknowledged.
         write_through: bool,
         /// Whether replicas of other nodes are reached by TLS.
-        encrypted_legs: bool,
+        encrypt_replica_traffic: bool,
         /// The number of replicas that the volume should have.
         replica_count: u32,
         /// The image of a process of its own, empty for the installed program; `None` for the node's process.
@@ -368,7 +368,7 @@ pub enum AgentCall {
         /// The hosts that may connect; nobody else may.
         allowed_hosts: Vec<String>,
         /// On what terms; their keys are added on the way.
-        terms: Terms,
+        access_policy: AccessPolicy,
     },
     /// Set the number of replicas that the volume should have, which decides whether a full replica may leave (rule 27).
     SetReplicaCount {

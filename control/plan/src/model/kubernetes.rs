@@ -125,7 +125,7 @@ impl Kubernetes {
         };
         pods.sort();
         pods.truncate(PODS_MAX);
-        Some(Workload { persistent_volume: name, claim, pods })
+        Some(Workload { persistent_volume: name, persistent_volume_claim: claim, pods })
     }
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn evicts(observed: &Observed, node: &Node, copy: &Replica) -> bool {
     node.is_cordoned()
         && match observed.settings_in_force().node_drain_policy {
             DrainPolicy::EvictAll => true,
-            DrainPolicy::EvictLastCopy => is_only(),
-            DrainPolicy::BlockIfLastCopy | DrainPolicy::AlwaysAllow => false,
+            DrainPolicy::EvictLastReplica => is_only(),
+            DrainPolicy::BlockIfLastReplica | DrainPolicy::AlwaysAllow => false,
         }
 }

@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use addax_api::ResourceExt;
-use addax_api::access::Terms;
+use addax_api::access::AccessPolicy;
 use addax_api::engine::FailureCause;
 use addax_api::engine::Mode;
-use addax_api::integrity::Damage;
+use addax_api::integrity::Corruption;
 use addax_api::node::{DiskSpec, DiskStatus, DiskType, FileSystemSpace, RemoteNamespace, UnmanagedLvol};
 use addax_api::orphan::ReplicaLabel;
 use addax_api::replica::SnapshotProgress;
@@ -108,7 +108,7 @@ pub struct AgentView {
     /// Name and version of the data plane.
     pub data_plane: String,
     /// Identity of the running data-plane process; empty while it is down.
-    pub data_plane_instance: String,
+    pub data_plane_incarnation: String,
     /// Version of the agent's interface.
     pub api_version: u32,
     /// Bytes per second that its rebuilds keep to; 0 for any.
@@ -165,7 +165,7 @@ pub struct AgentTrim {
     /// Names that time.
     pub id: String,
     /// Whether the rest is known.
-    pub is_over: bool,
+    pub finished: bool,
     /// How many file systems were found mounted.
     pub file_systems: u32,
     /// What they have given back.
@@ -242,7 +242,7 @@ pub struct AgentDisk {
     /// The file system under a disk file.
     pub file_system: Option<FileSystemSpace>,
     /// Why the lvstore does not use all of its device; empty when it does.
-    pub growth_error: String,
+    pub expansion_error: String,
     /// Space that the snapshots of its replicas occupy.
     pub snapshot_bytes: i64,
     /// What lvols that are no replicas may take.
@@ -289,7 +289,7 @@ pub struct AgentReplica {
     /// Its checkpoint and the membership record's, as compared when its disk was last opened.
     pub checked: Option<addax_api::volume::Rollback>,
     /// The data-plane process that exports it.
-    pub data_plane_instance: String,
+    pub data_plane_incarnation: String,
     /// When this manager saw it change last.
     pub changed_at: Timestamp,
 }
@@ -306,11 +306,11 @@ pub struct AgentEngine {
     /// Its epoch.
     pub epoch: u64,
     /// Identity of this start of it.
-    pub engine_instance: String,
+    pub engine_incarnation: String,
     /// Why its consistency is only best effort, if it is.
     pub best_effort: Option<addax_api::volume::ConsistencyReason>,
     /// It cannot open the volume, since a replica knows more than the record.
-    pub record_old: bool,
+    pub stale_record: bool,
     /// The replicas that it has found rolled back.
     pub rollbacks: BTreeMap<String, addax_api::volume::Rollback>,
     /// The replica count that it was given last; `None` if its agent takes none.
@@ -335,7 +335,7 @@ pub struct AgentEngine {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentAccess {
     /// The terms that it was given.
-    pub terms: Terms,
+    pub access_policy: AccessPolicy,
     /// By host, the version of its Secret that came with them.
     pub versions: BTreeMap<String, String>,
     /// Why a host is not let in, or not on these terms.
@@ -354,7 +354,7 @@ pub struct AgentIntegrity {
     /// The latest time that it was told to verify the volume; empty when it never was.
     pub pass: String,
     /// That came to the end of the volume.
-    pub is_over: bool,
+    pub finished: bool,
     /// How far it is.
     pub position: i64,
     /// What it has written anew.
@@ -366,7 +366,7 @@ pub struct AgentIntegrity {
     /// Something was found, by a read or by this, that could not be repaired.
     pub damaged: bool,
     /// Places, the newest last.
-    pub damage: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
 }
 
 /// A replica as an engine sees it.
@@ -572,7 +572,7 @@ fn is_unsettled(engine: &Engine) -> bool {
 }
 
 fn begins_as_snapshot(replica: &Replica) -> bool {
-    !replica.spec.sources.is_empty() || !replica.spec.copy_of.is_empty()
+    !replica.spec.sources.is_empty() || !replica.spec.full_clone_of.is_empty()
 }
 
 /// The objects of one kind, by name, with indexes by volume and by node.

@@ -3,7 +3,7 @@
 use addax_api::placement::Isolation;
 use addax_api::setting::Settings;
 use addax_api::volume::{
-    CONDITION_ACCESSIBLE, CONDITION_ENGINE_CURRENT, CONDITION_ENGINE_READY, CONDITION_INITIALISED, CONDITION_LOCAL,
+    CONDITION_ACCESSIBLE, CONDITION_ENGINE_CURRENT, CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_LOCAL,
     CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, VolumeState,
 };
 use addax_api::{ConditionStatus, InstanceState, Replica, Volume, VolumeStatus, condition};
@@ -22,7 +22,7 @@ pub(crate) fn held(volume: &Volume) -> Option<&str> {
 
 /// Whether an operator has asked for the removal of a copy that was set aside.
 pub(crate) fn is_purging(status: &VolumeStatus, replica: &str) -> bool {
-    status.discarded.iter().any(|discarded| discarded.replica == replica && discarded.purging)
+    status.quarantined.iter().any(|quarantined| quarantined.replica == replica && quarantined.purging)
 }
 
 /// Whether a revert to the snapshot is under way.
@@ -43,7 +43,7 @@ pub fn attachment_obstacle(volume: &Volume) -> Option<&str> {
     let is_strict = volume.spec.data_locality == addax_api::placement::DataLocality::StrictLocal;
     let types = [
         is_creating.then_some(CONDITION_SCHEDULED),
-        Some(CONDITION_INITIALISED),
+        Some(CONDITION_INITIALIZED),
         Some(CONDITION_REPLICAS_READY),
         Some(CONDITION_ENGINE_READY),
         Some(CONDITION_ACCESSIBLE),

@@ -78,7 +78,7 @@ fn obstacle(observed: &Observed, node: &str, policy: DrainPolicy, now: Timestamp
     }
     let volumes = some(copies.filter(|copy| is_needed(observed, copy, now)).map(volume))?;
     Some((
-        "LastCopy",
+        "LastReplica",
         format!("these volumes still need it: {volumes}; `addax node evict {node}` moves their replicas"),
     ))
 }

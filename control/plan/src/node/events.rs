@@ -2,7 +2,8 @@
 //!
 //! While a node is lost, nothing is known of its disks, which is no news of theirs.
 
-use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY, DISK_NO_INFO, DiskStatus};
+use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY, DiskStatus};
+use addax_api::reason::DiskReason;
 use addax_api::{Condition, ConditionStatus, Node, condition};
 
 use crate::model::action::{Action, Severity};
@@ -15,7 +16,9 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
     let mut events = Vec::new();
     let mut tell = |before: Option<Condition>, after: Option<Condition>, what: &str, reasons: (&str, &str)| {
         let (Some(before), Some(after)) = (before, after) else { return };
-        if before.status == after.status || [&before, &after].iter().any(|condition| condition.reason == DISK_NO_INFO) {
+        if before.status == after.status
+            || [&before, &after].iter().any(|condition| condition.reason == DiskReason::NoDiskInfo)
+        {
             return;
         }
         let (severity, reason, message) = match after.status {
@@ -89,7 +92,7 @@ mod tests {
         let seen = seen.apply(&plan(&seen, "n1", at(0)));
         let mut broken = seen.clone();
         let disk = broken.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
-        (disk.reason, disk.message) = ("DeviceGone".to_owned(), "no such device".to_owned());
+        (disk.reason, disk.message) = ("DeviceRemoved".to_owned(), "no such device".to_owned());
         let actions = plan(&broken, "n1", at(1));
         assert_eq!(reasons(&actions), ["DiskNotReady"]);
         let broken = broken.apply(&actions);

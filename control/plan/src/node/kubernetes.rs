@@ -15,8 +15,8 @@ pub(super) fn mirror(observed: &Observed, node: &mut Node) {
     };
     let told = &mut node.status.get_or_insert_default().kubernetes;
     match seen {
-        Some(seen) => *told = Some(KubernetesNode { cordoned: seen.cordoned, zone: seen.zone.clone(), gone: false }),
-        None => told.iter_mut().for_each(|told| told.gone = true),
+        Some(seen) => *told = Some(KubernetesNode { cordoned: seen.cordoned, zone: seen.zone.clone(), deleted: false }),
+        None => told.iter_mut().for_each(|told| told.deleted = true),
     }
 }
 
@@ -25,7 +25,7 @@ pub(super) fn step(observed: &Observed, node: &mut Node, now: Timestamp) -> Vec<
     let name = node.name_any();
     let Some((view, told)) = observed.kubernetes.nodes.get(&name).zip(node.kubernetes()) else { return Vec::new() };
     let is_needed = observed.replicas.on_node(&name).any(|replica| !replica.is_deleting());
-    if told.gone && !observed.is_alive(&name, now) && !is_needed && !node.is_deleting() {
+    if told.deleted && !observed.is_alive(&name, now) && !is_needed && !node.is_deleting() {
         return vec![Action::Delete { object: node.reference() }];
     }
     [drain::step(observed, view, node, now), loss::step(observed, view, node, now)].concat()

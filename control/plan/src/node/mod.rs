@@ -21,9 +21,10 @@ pub(crate) mod moves;
 
 use addax_api::condition;
 use addax_api::node::{
-    BLOCK_SIZE, CONDITION_GROWTH_BLOCKED, CONDITION_LOW_SPACE, CONDITION_READY, CONDITION_SCHEDULABLE, DISK_DUPLICATE,
-    DISK_FOUND, DISK_NO_INFO, DISK_REMOVING, DiskSpec, DiskStatus, DiskType,
+    BLOCK_SIZE, CONDITION_CHANGE_REJECTED, CONDITION_EXPANSION_BLOCKED, CONDITION_LOW_SPACE, CONDITION_READY,
+    CONDITION_RELEASE_BLOCKED, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType,
 };
+use addax_api::reason::{DiskReason, NodeReason, SchedulingReason};
 use addax_api::replica::reserved_bytes;
 use addax_api::setting::Settings;
 use addax_api::{LABEL_NODE, NAMESPACE, Node, NodeSpec, ResourceExt};
@@ -58,10 +59,12 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     condition::set(&mut status.conditions, CONDITION_READY, ready, reason, message, now);
     let (reason, message) = match (ready, new.spec.allow_scheduling) {
         (false, _) => ("NotReady", "the node is not ready"),
-        (true, false) if new.spec.eviction_requested => ("Evicting", "its copies are to be moved to other nodes"),
-        (true, false) => ("Disabled", "scheduling is disabled for the node"),
+        (true, false) if new.spec.eviction_requested => {
+            (SchedulingReason::Evicting.as_str(), "its copies are to be moved to other nodes")
+        }
+        (true, false) => (SchedulingReason::Disabled.as_str(), "scheduling is disabled for the node"),
         (true, true) if is_cordoned => ("Cordoned", "the node is cordoned in Kubernetes"),
-        (true, true) => ("Schedulable", ""),
+        (true, true) => (SchedulingReason::Schedulable.as_str(), ""),
     };
     condition::set(&mut status.conditions, CONDITION_SCHEDULABLE, schedulable, reason, message, now);
     let agent = observed.agent(name);
@@ -71,7 +74,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         let failure = agent.and_then(|agent| agent.failures.get(&CallTarget::Disk(disk.clone())));
         let message = failure.map_or("the agent is told to forget it", |failure| failure.message.as_str());
         for type_ in [CONDITION_READY, CONDITION_SCHEDULABLE] {
-            condition::set(&mut leaving.conditions, type_, false, DISK_REMOVING, message, now);
+            condition::set(&mut leaving.conditions, type_, false, DiskReason::Removing.as_str(), message, now);
         }
     }
     for (disk, spec) in &new.spec.disks {
@@ -105,7 +108,8 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         }
         let uuid = known(new, disk);
         // The agent may remember an lvstore that this Node object does not, for example after the object was deleted.
-        let remembered = seen.filter(|seen| uuid.is_empty() && seen.reason != DISK_FOUND).map(|seen| &seen.uuid);
+        let remembered =
+            seen.filter(|seen| uuid.is_empty() && seen.reason != DiskReason::LvstoreFound).map(|seen| &seen.uuid);
         if twin(observed, &name, disk, spec, remembered.unwrap_or(&uuid)).is_some() {
             return forget();
         }
@@ -155,7 +159,7 @@ fn is_replaced(spec: &DiskSpec, status: &DiskStatus, held: Option<&AgentDisk>) -
 }
 
 fn was_leaving(status: &DiskStatus) -> bool {
-    condition::get(&status.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DISK_REMOVING)
+    condition::get(&status.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DiskReason::Removing)
 }
 
 fn wish(spec: &DiskSpec, uuid: String) -> DiskWish {
@@ -207,11 +211,11 @@ fn with_reserve(observed: &Observed, spec: &DiskSpec) -> DiskSpec {
 
 fn readiness(observed: &Observed, name: &str, now: Timestamp) -> (bool, &'static str, &'static str) {
     if !observed.is_alive(name, now) {
-        (false, addax_api::node::NODE_MANAGER_DOWN, "the node's manager does not renew its lease")
+        (false, NodeReason::ManagerDown.as_str(), "the node's manager does not renew its lease")
     } else if observed.agent(name).is_none() {
-        (false, "AgentDown", "the node's agent does not answer")
+        (false, NodeReason::AgentDown.as_str(), "the node's agent does not answer")
     } else {
-        (true, "Ready", "")
+        (true, NodeReason::Ready.as_str(), "")
     }
 }
 
@@ -236,18 +240,18 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         _ if is_replaced => {
             let why =
                 failure.map_or("the agent is told to forget another device under this name", |f| f.message.as_str());
-            Some((DISK_REMOVING, why.to_owned()))
+            Some((DiskReason::Removing.as_str(), why.to_owned()))
         }
         _ if let Some(other) = twin(observed, node, disk, spec, &uuid) => {
-            Some((DISK_DUPLICATE, moves::duplicate(node, spec, other)))
+            Some((DiskReason::DuplicateDisk.as_str(), moves::duplicate(node, spec, other)))
         }
-        (None, None) => Some((DISK_NO_INFO, "the agent has not told of this disk".to_owned())),
-        (None, Some(failure)) => Some(("Refused", failure.message.clone())),
-        (Some(seen), _) if seen.reason == "NotEmpty" && seen.wish.create && !spec.create => {
-            Some(("Starting", "the disk is being imported".to_owned()))
+        (None, None) => Some((DiskReason::NoDiskInfo.as_str(), "the agent has not told of this disk".to_owned())),
+        (None, Some(failure)) => Some((DiskReason::Rejected.as_str(), failure.message.clone())),
+        (Some(seen), _) if seen.reason == DiskReason::NotEmpty && seen.wish.create && !spec.create => {
+            Some((DiskReason::Starting.as_str(), "the disk is being imported".to_owned()))
         }
         (Some(seen), _) if !seen.reason.is_empty() => {
-            if seen.reason == DISK_FOUND {
+            if seen.reason == DiskReason::LvstoreFound {
                 status.disk_uuid.clone_from(&uuid);
             }
             let rejected = failure.map(|f| format!("; the last change was refused: {}", f.message)).unwrap_or_default();
@@ -255,12 +259,15 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         }
         (Some(seen), _) if !status.disk_uuid.is_empty() && status.disk_uuid != seen.uuid => {
             let (place, known) = (spec.place(), &status.disk_uuid);
-            Some(("DiskChanged", format!("another disk is at {place}: {} instead of {known}", seen.uuid)))
+            Some((
+                DiskReason::DiskChanged.as_str(),
+                format!("another disk is at {place}: {} instead of {known}", seen.uuid),
+            ))
         }
         (Some(_), _) => None,
     };
     if let Some(seen) = seen {
-        status.place = moves::spec_of(seen).place();
+        status.location = moves::spec_of(seen).place();
         status.found_uuid = seen.found_uuid.clone();
         status.device = seen.device.clone();
         status.fingerprint = seen.fingerprint.clone();
@@ -280,7 +287,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         Some((reason, message)) => (false, reason, message),
         None => {
             let rejected = failure.map(|f| format!("the last change was refused: {}", f.message));
-            (true, "Ready", obstacle.or(rejected).unwrap_or_default())
+            (true, DiskReason::Ready.as_str(), obstacle.clone().or(rejected).unwrap_or_default())
         }
     };
     let conditions = &mut status.conditions;
@@ -293,13 +300,22 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         false => message,
     };
     let reason = match (ready, spec.allow_scheduling && !spec.released, spec.eviction_requested) {
-        (true, ..) if !fits => "BlockSize",
+        (true, ..) if !fits => DiskReason::UnsupportedBlockSize.as_str(),
         (false, ..) => reason,
-        (_, false, true) => "Evicting",
-        (_, false, false) => "Disabled",
-        (_, true, _) => "Schedulable",
+        (_, false, true) => SchedulingReason::Evicting.as_str(),
+        (_, false, false) => SchedulingReason::Disabled.as_str(),
+        (_, true, _) => SchedulingReason::Schedulable.as_str(),
     };
     condition::set(conditions, CONDITION_SCHEDULABLE, schedulable, reason, &message, now);
+    let rejection = seen.and(failure).map(|failure| failure.message.clone());
+    for (type_, reason, message) in
+        [(CONDITION_CHANGE_REJECTED, "AgentRejected", rejection), (CONDITION_RELEASE_BLOCKED, "LastReplica", obstacle)]
+    {
+        match message {
+            Some(message) => condition::set(conditions, type_, true, reason, &message, now),
+            None => condition::remove(conditions, type_),
+        };
+    }
 }
 
 /// Sets the condition `LowSpace`. Its message does not contain the free space, which changes with every write.
@@ -343,10 +359,17 @@ fn measure(status: &mut DiskStatus, seen: &AgentDisk, now: Timestamp) {
     status.storage_unmanaged = seen.unmanaged_bytes;
     status.unmanaged_count = seen.unmanaged_count;
     status.unmanaged = seen.unmanaged.clone();
-    if seen.growth_error.is_empty() {
-        status.conditions.retain(|condition| condition.type_ != CONDITION_GROWTH_BLOCKED);
+    if seen.expansion_error.is_empty() {
+        status.conditions.retain(|condition| condition.type_ != CONDITION_EXPANSION_BLOCKED);
     } else {
-        condition::set(&mut status.conditions, CONDITION_GROWTH_BLOCKED, true, "CannotGrow", &seen.growth_error, now);
+        condition::set(
+            &mut status.conditions,
+            CONDITION_EXPANSION_BLOCKED,
+            true,
+            "ExpansionFailed",
+            &seen.expansion_error,
+            now,
+        );
     }
 }
 
@@ -407,7 +430,7 @@ mod tests {
         let actions = plan(&refused, "n1", at(0));
         assert!(calls(&actions).is_empty() && actions.contains(&Action::RequeueAt(at(10))));
         let patch = status_patch(&actions);
-        assert_eq!(patch["diskStatus"]["d"]["conditions"][0]["reason"], "Refused");
+        assert_eq!(patch["diskStatus"]["d"]["conditions"][0]["reason"], "Rejected");
     }
 
     #[test]
@@ -444,12 +467,15 @@ mod tests {
         // Found on another node, which waits for it to be named.
         let mut both = one.with(node("n2").disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
         let seen = both.agents.get_mut("n2").unwrap().disks.get_mut("d").unwrap();
-        (seen.reason, seen.wish.uuid) = (DISK_FOUND.to_owned(), String::new());
+        (seen.reason, seen.wish.uuid) = (DiskReason::LvstoreFound.to_string(), String::new());
         let actions = plan(&both, "n2", at(0));
         assert!(calls(&actions).is_empty());
         let after = both.apply(&actions);
         let (reason, message, uuid) = ready(&after, "n2", "d");
-        assert!(reason == DISK_DUPLICATE && message.contains("'n1'") && uuid.is_empty(), "{reason} {message} {uuid}");
+        assert!(
+            reason == DiskReason::DuplicateDisk && message.contains("'n1'") && uuid.is_empty(),
+            "{reason} {message} {uuid}"
+        );
         assert!(related::of_object(&after, &Key::new(Kind::Node, "n1")).contains(&Key::new(Kind::Node, "n2")));
         // The first one stays as it was.
         assert_eq!(ready(&after.apply(&plan(&after, "n1", at(1))), "n1", "d").0, "Ready");
@@ -460,7 +486,7 @@ mod tests {
         assert!(calls(&actions).is_empty());
         let claimed = freed.apply(&actions);
         let (reason, _, uuid) = ready(&claimed, "n2", "d");
-        assert_eq!((reason.as_str(), uuid.as_str()), (DISK_FOUND, "disk-d"));
+        assert_eq!((reason.as_str(), uuid.as_str()), (DiskReason::LvstoreFound.as_str(), "disk-d"));
         let [AgentCall::PutDisk { wish, .. }] = &calls(&plan(&claimed, "n2", at(2)))[..] else { panic!() };
         assert_eq!(wish.uuid, "disk-d");
     }
@@ -485,7 +511,7 @@ mod tests {
         let same = both("nqn.a");
         assert_eq!(calls(&plan(&same, "n1", at(0))).len(), 1);
         assert!(calls(&plan(&same, "n2", at(0))).is_empty());
-        assert_eq!(ready(&same.apply(&plan(&same, "n2", at(0))), "n2", "d").0, DISK_DUPLICATE);
+        assert_eq!(ready(&same.apply(&plan(&same, "n2", at(0))), "n2", "d").0, DiskReason::DuplicateDisk.as_str());
         // One that has it already keeps it.
         let known = same.with(with(node("n2"), "nqn.a").disk_status("d", |d| d.disk_uuid = "u".to_owned()));
         assert!(calls(&plan(&known, "n1", at(0))).is_empty());
@@ -502,14 +528,17 @@ mod tests {
         let mut new = old.clone();
         let mut changed = new.nodes.get("n1").unwrap().clone();
         let conditions = &mut changed.status.as_mut().unwrap().disk_status.get_mut("d").unwrap().conditions;
-        condition::set(conditions, CONDITION_READY, false, DISK_REMOVING, "", at(0));
+        condition::set(conditions, CONDITION_READY, false, DiskReason::Removing.as_str(), "", at(0));
         changed.spec.disks.get_mut("d").unwrap().path = "/disks/other".to_owned();
         new.nodes.put(std::sync::Arc::new(changed));
         let actions = plan(&new, "n1", at(1));
         assert_eq!(calls(&actions), [AgentCall::RemoveDisk { disk: "d".to_owned() }]);
         let after = new.apply(&actions);
         let (reason, message, uuid) = ready(&after, "n1", "d");
-        assert!(reason == DISK_REMOVING && message.contains("another device") && uuid.is_empty(), "{reason} {message}");
+        assert!(
+            reason == DiskReason::Removing && message.contains("another device") && uuid.is_empty(),
+            "{reason} {message}"
+        );
         assert_eq!(write_count(&plan(&after, "n1", at(2))), 0);
         let failed = after.clone().with(failure("n1", CallTarget::Disk("d".to_owned()), "it holds replicas", 10));
         assert_eq!(ready(&failed.apply(&plan(&failed, "n1", at(2))), "n1", "d").1, "it holds replicas");
@@ -533,7 +562,7 @@ mod tests {
         };
         let leaving = respec(&old, None);
         let leaving = leaving.apply(&plan(&leaving, "n1", at(1)));
-        assert_eq!(ready(&leaving, "n1", "d").0, DISK_REMOVING);
+        assert_eq!(ready(&leaving, "n1", "d").0, DiskReason::Removing.as_str());
         let again = respec(&leaving.with(agent("n1")), Some(DiskSpec::file("/disks/d", 0)));
         assert_eq!(ready(&again.apply(&plan(&again, "n1", at(2))), "n1", "d").2, "");
         // But an agent that has lost what it knew is told what is expected.
@@ -593,14 +622,14 @@ mod tests {
         let patch = status_patch(&plan(&observed, "n1", at(0))).clone();
         assert_eq!(patch["diskStatus"]["d"]["storageScheduled"], json!(3 * GIB));
         let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
-        for growth_error in ["the device is too large", ""] {
+        for expansion_error in ["the device is too large", ""] {
             let seen = observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
-            (seen.available_bytes, seen.growth_error) = (50 * GIB + 5, growth_error.to_owned());
+            (seen.available_bytes, seen.expansion_error) = (50 * GIB + 5, expansion_error.to_owned());
             observed = observed.apply(&plan(&observed, "n1", at(0)));
             let status = &observed.nodes.get("n1").unwrap().status.as_ref().unwrap().disk_status["d"];
-            let blocked = condition::get(&status.conditions, CONDITION_GROWTH_BLOCKED);
+            let blocked = condition::get(&status.conditions, CONDITION_EXPANSION_BLOCKED);
             assert_eq!(status.storage_available, 50 * GIB + 5);
-            assert_eq!(blocked.map_or("", |condition| &condition.message), growth_error);
+            assert_eq!(blocked.map_or("", |condition| &condition.message), expansion_error);
             assert_eq!(plan(&observed, "n1", at(1)), []);
         }
     }

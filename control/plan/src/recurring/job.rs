@@ -43,8 +43,8 @@ impl Pass<'_> {
     /// Begins the run that somebody has asked for.
     fn requested(&mut self, status: &mut RecurringJobStatus) {
         let request = &self.job.spec.run_now;
-        if !request.is_empty() && *request != status.ran_now && !self.is_busy() {
-            status.ran_now.clone_from(request);
+        if !request.is_empty() && *request != status.last_run_now && !self.is_busy() {
+            status.last_run_now.clone_from(request);
             begin(status, self.now, self.now);
         }
     }
@@ -59,20 +59,20 @@ impl Pass<'_> {
                     Err(why) => ("InvalidSchedule", why),
                     Ok(_) => ("Suspended", "spec.suspend is true: no run begins by the schedule".to_owned()),
                 };
-                status.following = String::new();
-                (status.handled_until, status.next_at) = (None, None);
+                status.active_schedule = String::new();
+                (status.processed_until, status.next_schedule_time) = (None, None);
                 condition::set(&mut status.conditions, CONDITION_SCHEDULED, false, reason, &message, self.now);
                 return;
             }
         };
-        condition::set(&mut status.conditions, CONDITION_SCHEDULED, true, "Following", "", self.now);
+        condition::set(&mut status.conditions, CONDITION_SCHEDULED, true, "ScheduleActive", "", self.now);
         let following = format!("{} {}", spec.schedule, spec.time_zone);
         // A new schedule is followed from now on; what it would have asked for before does not count.
-        let handled = status.handled_until.clone().filter(|_| status.following == following);
+        let handled = status.processed_until.clone().filter(|_| status.active_schedule == following);
         let handled = handled.map_or(self.now, |time| believed(time.0, self.now));
-        if status.following != following || status.handled_until.as_ref().is_none_or(|time| time.0 != handled) {
-            status.following = following;
-            status.handled_until = Some(Time(handled));
+        if status.active_schedule != following || status.processed_until.as_ref().is_none_or(|time| time.0 != handled) {
+            status.active_schedule = following;
+            status.processed_until = Some(Time(handled));
         }
         let deadline = SignedDuration::from_secs(spec.starting_deadline_seconds);
         let begun = status.run != self.job.status.as_ref().map_or(0, |status| status.run);
@@ -84,18 +84,18 @@ impl Pass<'_> {
                 return;
             }
             Due::Run(at) => {
-                status.handled_until = Some(Time(at));
+                status.processed_until = Some(Time(at));
                 begin(status, at, self.now);
             }
             Due::Missed(at) => {
-                status.handled_until = Some(Time(at));
+                status.processed_until = Some(Time(at));
                 let message = format!("the run of {at:.0} could not begin within {} s", spec.starting_deadline_seconds);
                 self.more.push(patch::event(self.job, Severity::Warning, "RunMissed", message));
             }
         }
-        let mark = status.handled_until.as_ref().map_or(self.now, |time| time.0.max(self.now));
+        let mark = status.processed_until.as_ref().map_or(self.now, |time| time.0.max(self.now));
         let next = schedule.next_after(mark);
-        status.next_at = next.map(Time);
+        status.next_schedule_time = next.map(Time);
         self.more.extend(next.map(Action::RequeueAt));
     }
 
@@ -114,6 +114,6 @@ impl Pass<'_> {
 
 fn begin(status: &mut RecurringJobStatus, due: Timestamp, now: Timestamp) {
     status.run = status.run.saturating_add(1);
-    status.run_at = Some(Time(due));
-    status.begun_at = Some(Time(now));
+    status.last_schedule_time = Some(Time(due));
+    status.last_start_time = Some(Time(now));
 }

@@ -62,7 +62,7 @@ pub(crate) fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
         Some(run) if run.phase == JobPhase::Running => true,
         Some(run) if run.run >= status.run => false,
         _ => {
-            let begun = status.begun_at.as_ref().map(|time| time.0);
+            let begun = status.last_start_time.as_ref().map(|time| time.0);
             let made = volume.creation_timestamp().map(|time| time.0);
             // A volume that was made later has no part in it.
             let there = begun.is_some_and(|begun| made.is_none_or(|made| made <= begun));
@@ -74,7 +74,7 @@ pub(crate) fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
 
 /// Until when the latest run may begin on a volume.
 pub(crate) fn begins_until(job: &RecurringJob) -> Option<Timestamp> {
-    let begun = job.status.as_ref()?.begun_at.as_ref()?.0;
+    let begun = job.status.as_ref()?.last_start_time.as_ref()?.0;
     Some(patch::after(begun, job.spec.starting_deadline_seconds))
 }
 

@@ -84,15 +84,15 @@ pub enum Due {
 
 /// The mark up to which all was dealt with, as it counts now: a clock that was far ahead cannot stop a job until that
 /// time has come.
-pub fn believed(handled_until: Timestamp, now: Timestamp) -> Timestamp {
+pub fn believed(processed_until: Timestamp, now: Timestamp) -> Timestamp {
     let latest = now.checked_add(CLOCKS_APART).unwrap_or(Timestamp::MAX);
-    if handled_until > latest { now } else { handled_until }
+    if processed_until > latest { now } else { processed_until }
 }
 
 /// What is due now of a schedule of which everything until `handled_until` was dealt with. Whoever acts on it moves
 /// that mark to the time it names.
-pub fn due(schedule: &Schedule, handled_until: Timestamp, deadline: SignedDuration, now: Timestamp) -> Due {
-    match schedule.last_until(now).filter(|last| *last > believed(handled_until, now)) {
+pub fn due(schedule: &Schedule, processed_until: Timestamp, deadline: SignedDuration, now: Timestamp) -> Due {
+    match schedule.last_until(now).filter(|last| *last > believed(processed_until, now)) {
         None => Due::Nothing,
         Some(last) if now.duration_since(last) <= deadline => Due::Run(last),
         Some(last) => Due::Missed(last),

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use addax_api::reason::SnapshotReason;
 use addax_api::recurring_job::{JobPhase, LABEL_TAKEN_BY, Task};
-use addax_api::snapshot::{CONDITION_READY, Holder, REASON_LIMIT_REACHED};
+use addax_api::snapshot::{CONDITION_READY, Holder};
 use addax_api::{Time, condition};
 use jiff::SignedDuration;
 use proptest::prelude::*;
@@ -349,7 +350,7 @@ fn a_volume_that_is_being_created_is_skipped_and_one_at_its_limit_gives_up_its_o
     let wish = managers.truth.snapshots.iter().find(|s| s.status.is_none()).unwrap().clone();
     let mut limited = wish.clone();
     let conditions = &mut limited.status.get_or_insert_default().conditions;
-    condition::set(conditions, CONDITION_READY, false, REASON_LIMIT_REACHED, "2 are allowed", at(0));
+    condition::set(conditions, CONDITION_READY, false, SnapshotReason::LimitReached.as_str(), "2 are allowed", at(0));
     managers.truth.snapshots.put(Arc::new(limited));
     turn(&mut managers);
     assert!(managers.truth.snapshots.get("old").unwrap().is_deleting());

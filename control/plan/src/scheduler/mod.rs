@@ -27,7 +27,7 @@ use crate::model::observed::{Observed, Tabled};
 
 pub use flaws::Flaws;
 pub(crate) use refusal::bytes;
-pub use refusal::{NoPlace, NoRoom, Refusal, Refused};
+pub use refusal::{InsufficientSpace, Refusal, Refused, Unschedulable};
 
 /// What to do when no disk is eligible.
 pub(crate) const MAKE_SPACE: &str = "free space, enable scheduling or add a disk (`addax disk ls` lists the disks)";
@@ -151,7 +151,7 @@ impl<'a> Scheduler<'a> {
     ///
     /// # Errors
     /// Why each disk was refused.
-    pub fn place(&mut self, request: &Request<'_>) -> Result<Place, NoPlace> {
+    pub fn place(&mut self, request: &Request<'_>) -> Result<Place, Unschedulable> {
         let mut refusals = Vec::new();
         let mut fit = Vec::new();
         for (node, object) in self.observed.nodes.entries() {
@@ -172,7 +172,7 @@ impl<'a> Scheduler<'a> {
             }
         }
         let Some(place) = rank::best(self, request, &fit) else {
-            return Err(NoPlace { size: request.size, refusals });
+            return Err(Unschedulable { size: request.size, refusals });
         };
         let disk =
             self.observed.nodes.get(&place.node).and_then(|node| node.status.as_ref()?.disk_status.get(&place.disk));
@@ -184,7 +184,7 @@ impl<'a> Scheduler<'a> {
     ///
     /// # Errors
     /// Why each disk was refused, for the first copy that has no place.
-    pub fn place_all(&mut self, mut request: Request<'_>, count: usize) -> Result<Vec<Place>, NoPlace> {
+    pub fn place_all(&mut self, mut request: Request<'_>, count: usize) -> Result<Vec<Place>, Unschedulable> {
         let present = request.beside.len();
         for _ in 0..count {
             let place = self.place(&request)?;
@@ -197,7 +197,7 @@ impl<'a> Scheduler<'a> {
     ///
     /// # Errors
     /// Why its disk was refused.
-    pub fn grow(&mut self, copy: &Replica, size: i64) -> Result<(), NoRoom> {
+    pub fn grow(&mut self, copy: &Replica, size: i64) -> Result<(), InsufficientSpace> {
         let (node, disk) = (copy.spec.node_id.clone(), copy.spec.disk_id.clone());
         match filter::growth(self, copy, size) {
             Ok(more) => {
@@ -206,7 +206,7 @@ impl<'a> Scheduler<'a> {
             }
             Err(reason) => {
                 let (copy, from) = (copy.reference().name, copy.spec.size);
-                Err(NoRoom { copy, from, size, refused: Refused::disk(&node, &disk, reason) })
+                Err(InsufficientSpace { copy, from, size, refused: Refused::disk(&node, &disk, reason) })
             }
         }
     }
@@ -215,7 +215,7 @@ impl<'a> Scheduler<'a> {
     ///
     /// # Errors
     /// The first replica whose disk is too small.
-    pub fn grow_volume(&mut self, volume: &str, size: i64) -> Result<(), NoRoom> {
+    pub fn grow_volume(&mut self, volume: &str, size: i64) -> Result<(), InsufficientSpace> {
         let (observed, now) = (self.observed, self.now);
         let is_used = |replica: &&Replica| {
             !replica.is_deleting()

@@ -108,7 +108,7 @@ impl Refused {
 
 /// A copy has no room to grow.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NoRoom {
+pub struct InsufficientSpace {
     /// The copy.
     pub copy: String,
     /// Its size, in bytes.
@@ -119,14 +119,14 @@ pub struct NoRoom {
     pub refused: Refused,
 }
 
-impl NoRoom {
+impl InsufficientSpace {
     /// Whether the disk is too small, and not just out of reach.
     pub fn is_lasting(&self) -> bool {
         matches!(self.refused.reason, Refusal::DiskFull { .. } | Refusal::DiskOverCommitted { .. })
     }
 }
 
-impl fmt::Display for NoRoom {
+impl fmt::Display for InsufficientSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let more = bytes(self.size.saturating_sub(self.from));
         write!(f, "copy {} has no room for {more} more on {}: {}", self.copy, self.refused.place(), self.refused.reason)
@@ -135,7 +135,7 @@ impl fmt::Display for NoRoom {
 
 /// No disk takes the copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NoPlace {
+pub struct Unschedulable {
     /// Size of the copy, in bytes.
     pub size: i64,
     /// Why, for each.
@@ -145,7 +145,7 @@ pub struct NoPlace {
 /// How many places a sentence lists by name before it counts the rest.
 const NAMED_PLACES_MAX: usize = 4;
 
-impl fmt::Display for NoPlace {
+impl fmt::Display for Unschedulable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "no place for a copy of {}: ", bytes(self.size))?;
         if self.refusals.is_empty() {

@@ -28,12 +28,12 @@ fn on(node: &str) -> Place {
     Place { node: node.to_owned(), disk: "d".to_owned() }
 }
 
-fn place(observed: &Observed, request: &Request<'_>) -> Result<Place, NoPlace> {
+fn place(observed: &Observed, request: &Request<'_>) -> Result<Place, Unschedulable> {
     let settings = observed.settings_in_force();
     Scheduler::new(observed, &settings, at(0)).place(request)
 }
 
-fn reasons(result: Result<Place, NoPlace>) -> Vec<Refusal> {
+fn reasons(result: Result<Place, Unschedulable>) -> Vec<Refusal> {
     result.unwrap_err().refusals.into_iter().map(|refused| refused.reason).collect()
 }
 

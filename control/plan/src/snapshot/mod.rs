@@ -28,9 +28,8 @@ mod take;
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use addax_api::snapshot::{
-    CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY, Holder, REASON_LOST, REASON_TAKEN,
-};
+use addax_api::reason::SnapshotReason;
+use addax_api::snapshot::{CONDITION_COMPLETE, CONDITION_DELETION_BLOCKED, CONDITION_READY, Holder};
 use addax_api::volume::VolumeState;
 use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Volume, condition};
 use jiff::Timestamp;
@@ -135,7 +134,7 @@ impl<'a> Pass<'a> {
         let due = patch::after(taken_at, TOLD_WITHIN_SECONDS);
         let (uuid, now) = (status.uuid.clone(), self.now);
         status.replicas.retain(|name, holder| match self.observed.replicas.get(name) {
-            Some(replica) => !is_missing(replica, &uuid, holder.seen, due <= now),
+            Some(replica) => !is_missing(replica, &uuid, holder.reported, due <= now),
             // The object of a replica that the record names is recreated from its disk.
             None => self.volume().is_some_and(|volume| crate::model::predicates::record_names(volume, name)),
         });
@@ -147,23 +146,23 @@ impl<'a> Pass<'a> {
         }
         for (name, holder) in &mut status.replicas {
             if let Some(bytes) = self.observed.replicas.get(name).and_then(|replica| allocated(replica, &uuid)) {
-                *holder = Holder { allocated_bytes: bytes, seen: true };
+                *holder = Holder { allocated_bytes: bytes, reported: true };
             }
         }
         status.allocated_bytes = status.replicas.values().map(|holder| holder.allocated_bytes).max().unwrap_or(0);
         status.ready = !status.replicas.is_empty();
         let (reason, message) = match status.ready {
-            true => (REASON_TAKEN, ""),
-            false => (REASON_LOST, "no replica has it any more"),
+            true => (SnapshotReason::Created.as_str(), ""),
+            false => (SnapshotReason::Lost.as_str(), "no replica has it any more"),
         };
         condition::set(&mut status.conditions, CONDITION_READY, status.ready, reason, message, now);
         if self.volume().is_some() && status.ready {
             let lacking = chain::lacking(self.observed, self.volume_name(), status, now);
             let message = if lacking.is_empty() { String::new() } else { format!("not on {} yet", lacking.join(", ")) };
-            let reason = if lacking.is_empty() { "OnAllCopies" } else { "Copying" };
+            let reason = if lacking.is_empty() { "OnAllReplicas" } else { "Copying" };
             condition::set(&mut status.conditions, CONDITION_COMPLETE, lacking.is_empty(), reason, &message, now);
         }
-        let unseen = status.replicas.values().any(|holder| !holder.seen);
+        let unseen = status.replicas.values().any(|holder| !holder.reported);
         if unseen && due > now { vec![Action::RequeueAt(due)] } else { Vec::new() }
     }
 
@@ -180,7 +179,7 @@ impl<'a> Pass<'a> {
         }
         let mut name = own.parent.clone();
         if let Some((other, _)) =
-            self.siblings().find(|(_, status)| !own.head_of.is_empty() && status.uuid == own.head_of)
+            self.siblings().find(|(_, status)| !own.head_parent.is_empty() && status.uuid == own.head_parent)
         {
             name = other.reference().name;
         }
@@ -206,7 +205,7 @@ impl<'a> Pass<'a> {
         let grown = self.siblings().filter(|(_, status)| status.is_taken() && status.parent == own);
         let mut names: Vec<String> = grown.map(|(other, _)| format!("snapshot {}", other.reference().name)).collect();
         let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
-        let (head, of) = config.map(|config| (&config.snapshots.head, &config.snapshots.head_of)).unzip();
+        let (head, of) = config.map(|config| (&config.snapshots.head, &config.snapshots.head_parent)).unzip();
         let uuid = self.snapshot.status.as_ref().map(|status| &status.uuid);
         let none_since = self.siblings().all(|(_, status)| !status.is_taken() || Some(&status.head) != head);
         if uuid.is_some_and(|uuid| !uuid.is_empty()) && of == uuid && none_since {
@@ -264,7 +263,7 @@ impl<'a> Pass<'a> {
             format!("waiting for replica {} to delete it{}", names.join(", "), why.unwrap_or_default())
         };
         let conditions = &mut status.conditions;
-        condition::set(conditions, CONDITION_DELETION_BLOCKED, true, "RemovingCopies", &message, self.now);
+        condition::set(conditions, CONDITION_DELETION_BLOCKED, true, "RemovingReplicas", &message, self.now);
         if due > self.now { vec![Action::RequeueAt(due)] } else { Vec::new() }
     }
 
@@ -288,7 +287,7 @@ impl<'a> Pass<'a> {
             let name = replica.reference().name;
             let has = names.iter().any(|uuid| allocated(replica, uuid).is_some());
             let holder = status.replicas.get(&name);
-            let may_have = holder.is_some_and(|holder| !is_missing(replica, &status.uuid, holder.seen, told));
+            let may_have = holder.is_some_and(|holder| !is_missing(replica, &status.uuid, holder.reported, told));
             let down = state_of(replica) != InstanceState::Running;
             if has || may_have || (down && self.may_have_attempts(replica, &status)) {
                 left.push(replica);
@@ -331,7 +330,7 @@ fn events(old: &Snapshot, new: &Snapshot) -> Vec<Action> {
     if after.is_taken() && !before.is_taken() {
         let replicas: Vec<&str> = after.replicas.keys().map(String::as_str).collect();
         let message = format!("snapshot of volume {} on {}", new.spec.volume, replicas.join(", "));
-        events.push(patch::event(old, Severity::Normal, "Taken", message));
+        events.push(patch::event(old, Severity::Normal, "Created", message));
     }
     if before.ready && !after.ready && !new.is_deleting() {
         events.push(patch::event(old, Severity::Warning, "Lost", "no replica has it any more".to_owned()));

@@ -1,10 +1,8 @@
 //! How a snapshot is taken: one attempt after the other.
 
+use addax_api::reason::SnapshotReason;
 use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
-use addax_api::snapshot::{
-    Attempt, CONDITION_READY, Holder, REASON_FAILED, REASON_LIMIT_REACHED, REASON_NO_SPACE, REASON_NO_VOLUME,
-    REASON_NOT_ATTACHED, REASON_TAKING, REASON_WAITING,
-};
+use addax_api::snapshot::{Attempt, CONDITION_READY, Holder};
 use addax_api::volume::{CONDITION_REBUILDING, Robustness, SnapshotTree, VolumeState};
 use addax_api::{Condition, InstanceState, ResourceExt, Snapshot, SnapshotStatus, Time, Volume, condition};
 
@@ -27,7 +25,8 @@ const SPACE_CHECK_SECONDS: i64 = 10;
 /// Whether the snapshot would be taken if the volume's engine were running.
 pub(crate) fn needs_engine(snapshot: &Snapshot) -> bool {
     let is_taken = snapshot.status.as_ref().is_some_and(SnapshotStatus::is_taken);
-    let is_possible = |ready: &Condition| ![REASON_LIMIT_REACHED, REASON_NO_SPACE].contains(&ready.reason.as_str());
+    let is_possible =
+        |ready: &Condition| ready.reason != SnapshotReason::LimitReached && ready.reason != SnapshotReason::NoSpace;
     !is_taken && !snapshot.is_deleting() && ready(snapshot).is_some_and(is_possible)
 }
 
@@ -37,16 +36,16 @@ fn ready(snapshot: &Snapshot) -> Option<&Condition> {
 
 /// Whether a disk rejected the last attempt.
 fn has_no_space(snapshot: &Snapshot) -> bool {
-    ready(snapshot).is_some_and(|ready| ready.reason == REASON_NO_SPACE)
+    ready(snapshot).is_some_and(|ready| ready.reason == SnapshotReason::NoSpace)
 }
 
 /// Why a snapshot is not taken now.
 struct Wait {
-    reason: &'static str,
+    reason: SnapshotReason,
     message: String,
 }
 
-fn wait(reason: &'static str, message: impl Into<String>) -> Wait {
+fn wait(reason: SnapshotReason, message: impl Into<String>) -> Wait {
     Wait { reason, message: message.into() }
 }
 
@@ -55,7 +54,7 @@ impl<'a> Pass<'a> {
     pub(super) fn take(&self, new: &mut Snapshot) -> Vec<Action> {
         let Some(volume) = self.volume() else {
             let message = format!("there is no volume {}, or it is being deleted", self.volume_name());
-            self.not_ready(new, &wait(REASON_NO_VOLUME, message));
+            self.not_ready(new, &wait(SnapshotReason::NoVolume, message));
             return Vec::new();
         };
         patch::hold(&mut new.metadata);
@@ -79,14 +78,14 @@ impl<'a> Pass<'a> {
         };
         let status = new.status.get_or_insert_default();
         if let Some(retry_at) = status.retry_at.clone().filter(|time| time.0 > self.now) {
-            let why = wait(REASON_FAILED, format!("{}; it is tried again", status.error));
+            let why = wait(SnapshotReason::Failed, format!("{}; it is tried again", status.error));
             self.not_ready(new, &why);
             return vec![Action::RequeueAt(retry_at.0)];
         }
         if let Some(replicas) = self.forget_abandoned(status) {
             let message =
                 format!("what earlier attempts left is to be deleted first: waiting for the replicas {replicas}");
-            self.not_ready(new, &wait(REASON_WAITING, message));
+            self.not_ready(new, &wait(SnapshotReason::Waiting, message));
             return Vec::new();
         }
         status.attempts += 1;
@@ -94,7 +93,7 @@ impl<'a> Pass<'a> {
         status.attempt = Some(Attempt { uuid: uuid.clone(), after_version: tree(volume).version });
         status.epoch = self.observed.config_of(self.volume_name()).map_or(0, |config| config.epoch);
         status.retry_at = None;
-        self.not_ready(new, &wait(REASON_TAKING, format!("attempt {uuid}")));
+        self.not_ready(new, &wait(SnapshotReason::Creating, format!("attempt {uuid}")));
         vec![self.ask(node, uuid)]
     }
 
@@ -155,12 +154,12 @@ impl<'a> Pass<'a> {
                      (`addax setting set {STORAGE_OVER_PROVISIONING_PERCENTAGE} PERCENT`)",
                     failure.message
                 );
-                self.not_ready(new, &wait(REASON_NO_SPACE, message));
+                self.not_ready(new, &wait(SnapshotReason::NoSpace, message));
                 actions
             }
             Some(failure) if failure.over => self.abandon(new, attempt, &failure.message),
             Some(failure) if self.now < failure.retry_at => {
-                self.not_ready(new, &wait(REASON_FAILED, failure.message.clone()));
+                self.not_ready(new, &wait(SnapshotReason::Failed, failure.message.clone()));
                 vec![Action::RequeueAt(failure.retry_at)]
             }
             _ => match self.place(volume) {
@@ -188,7 +187,7 @@ impl<'a> Pass<'a> {
         status.uuid = tree.last.clone();
         status.tree_version = tree.version;
         status.head.clone_from(&tree.head);
-        status.head_of.clone_from(&tree.head_of);
+        status.head_parent.clone_from(&tree.head_parent);
         status.created_at = Some(Time(self.now));
         status.size = size;
         status.replicas = tree.replicas.iter().map(|replica| (replica.clone(), Holder::default())).collect();
@@ -202,14 +201,14 @@ impl<'a> Pass<'a> {
         status.error = why.to_owned();
         let due = patch::after(self.now, pause_seconds(status.attempts));
         status.retry_at = Some(Time(due));
-        self.not_ready(new, &wait(REASON_FAILED, format!("{why}; it is tried again")));
+        self.not_ready(new, &wait(SnapshotReason::Failed, format!("{why}; it is tried again")));
         vec![Action::RequeueAt(due)]
     }
 
     fn not_ready(&self, new: &mut Snapshot, why: &Wait) {
         let status = new.status.get_or_insert_default();
         status.ready = false;
-        condition::set(&mut status.conditions, CONDITION_READY, false, why.reason, &why.message, self.now);
+        condition::set(&mut status.conditions, CONDITION_READY, false, why.reason.as_str(), &why.message, self.now);
     }
 
     /// The agent of the node where the volume's engine is.
@@ -227,20 +226,20 @@ impl<'a> Pass<'a> {
             let tickets = self.observed.attachments.get(self.volume_name()).and_then(|found| found.status.as_ref());
             let why = no_source.map(|found| found.message.as_str()).or(attachment::obstacle(tickets));
             let why = why.or(attachment_obstacle(volume)).unwrap_or("it is being started");
-            return Err(wait(REASON_NOT_ATTACHED, format!("waiting for the volume's engine: {why}")));
+            return Err(wait(SnapshotReason::NotAttached, format!("waiting for the volume's engine: {why}")));
         };
         if status.is_served_by_raid1() {
             let message = "a stock data plane serves the volume as best effort: there are no snapshots of it";
-            return Err(wait("NotSupported", message));
+            return Err(wait(SnapshotReason::NotSupported, message));
         }
         if let Some(revert) = status.reverting() {
             let message = format!("the volume is being reverted to snapshot {}", revert.snapshot);
-            return Err(wait(REASON_WAITING, message));
+            return Err(wait(SnapshotReason::Waiting, message));
         }
         if self.agent(volume).is_none() {
             let (node, remedy) = (&status.current_node_id, health::revive_node(&status.current_node_id));
             let message = format!("the agent of node {node}, which serves the volume, does not respond; {remedy}");
-            return Err(wait(REASON_NOT_ATTACHED, message));
+            return Err(wait(SnapshotReason::NotAttached, message));
         }
         Ok(&status.current_node_id)
     }
@@ -259,7 +258,7 @@ impl<'a> Pass<'a> {
                  `addax snapshot delete NAME`",
                 taken.len()
             );
-            return Err(wait(REASON_LIMIT_REACHED, message));
+            return Err(wait(SnapshotReason::LimitReached, message));
         }
         let bytes: i64 = taken.iter().map(|status| status.allocated_bytes).fold(0, i64::saturating_add);
         let size_max = volume.spec.snapshot_max_size;
@@ -268,10 +267,10 @@ impl<'a> Pass<'a> {
                 "the volume's snapshots hold {bytes} bytes; {size_max} are allowed (spec.snapshotMaxSize): delete one first \
                  with `addax snapshot delete NAME`"
             );
-            return Err(wait(REASON_LIMIT_REACHED, message));
+            return Err(wait(SnapshotReason::LimitReached, message));
         }
         match self.before_in_line() {
-            Some(other) => Err(wait(REASON_WAITING, format!("snapshot {other} of the volume comes first"))),
+            Some(other) => Err(wait(SnapshotReason::Waiting, format!("snapshot {other} of the volume comes first"))),
             None => Ok(()),
         }
     }

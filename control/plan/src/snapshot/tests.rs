@@ -2,7 +2,8 @@ use super::*;
 use crate::model::action::{AgentCall, CallTarget};
 use crate::model::observed::AgentView;
 use crate::testing::builders::{agent, at, calls, failure, node, observed, replica, setting, snapshot, volume};
-use addax_api::snapshot::{Attempt, REASON_FAILED, REASON_LIMIT_REACHED, REASON_NOT_ATTACHED, REASON_WAITING};
+use addax_api::reason::SnapshotReason;
+use addax_api::snapshot::Attempt;
 use addax_api::volume::ConsistencyReason;
 use proptest::prelude::*;
 
@@ -112,7 +113,7 @@ fn an_attempt_that_is_over_is_abandoned_and_another_one_has_another_name() {
     let status = status_of(&seen, "s");
     assert_eq!((status.abandoned.clone(), status.attempt), (vec![uuid.clone()], None));
     assert_eq!(status.error, "replica 'b' has not taken it");
-    assert_eq!(ready_reason(&seen, "s").0, REASON_FAILED);
+    assert_eq!(ready_reason(&seen, "s").0, SnapshotReason::Failed.as_str());
     assert_eq!(unwanted(&seen, "v"), [uuid.clone()].into());
     assert_eq!(step(&seen, "s", 10).1, [], "there is a pause");
     let again = asked(&step(&seen, "s", 11).1);
@@ -133,10 +134,10 @@ fn what_keeps_a_snapshot_from_being_taken_is_said() {
     };
     let wish = || snapshot("s", "v").made(5);
     let detached = seen().with(volume("v").in_sync(&["a", "b"]).state(VolumeState::Detached)).with(wish());
-    assert_eq!(waits(&detached).0, REASON_NOT_ATTACHED);
+    assert_eq!(waits(&detached).0, SnapshotReason::NotAttached.as_str());
     let mut silent = seen().with(wish());
     silent.agents.clear();
-    assert_eq!(waits(&silent).0, REASON_NOT_ATTACHED);
+    assert_eq!(waits(&silent).0, SnapshotReason::NotAttached.as_str());
     let orphan = observed().with(wish());
     assert_eq!(waits(&orphan).0, "NoVolume");
     let mut stock = seen().with(wish());
@@ -145,9 +146,12 @@ fn what_keeps_a_snapshot_from_being_taken_is_said() {
     stock.volumes.put(std::sync::Arc::new(object));
     assert_eq!(waits(&stock).0, "NotSupported");
     let second = seen().with(wish()).with(snapshot("older", "v").made(4));
-    assert_eq!(waits(&second), (REASON_WAITING.to_owned(), "snapshot older of the volume comes first".to_owned()));
+    assert_eq!(
+        waits(&second),
+        (SnapshotReason::Waiting.to_string(), "snapshot older of the volume comes first".to_owned())
+    );
     let pending = snapshot("younger", "v").made(6).status(|status| status.attempt = Some(Attempt::default()));
-    assert_eq!(waits(&seen().with(wish()).with(pending)).0, REASON_WAITING);
+    assert_eq!(waits(&seen().with(wish()).with(pending)).0, SnapshotReason::Waiting.as_str());
     let younger = seen().with(wish()).with(snapshot("younger", "v").made(6));
     asked(&step(&younger, "s", 0).1);
 }
@@ -167,7 +171,7 @@ fn there_are_limits_by_count_and_by_size() {
     let refused = |seen: &Observed| {
         let (seen, calls) = step(seen, "s", 0);
         assert_eq!(calls, []);
-        assert_eq!(ready_reason(&seen, "s").0, REASON_LIMIT_REACHED);
+        assert_eq!(ready_reason(&seen, "s").0, SnapshotReason::LimitReached.as_str());
         ready_reason(&seen, "s").1
     };
     assert!(refused(&full(|volume| volume.spec.snapshot_max_count = 2)).contains("has 2 snapshots; 2 are allowed"));
@@ -198,7 +202,7 @@ fn an_object_goes_after_what_replicas_have_of_it() {
 #[test]
 fn a_replica_that_has_not_told_yet_is_waited_for_and_one_that_is_gone_is_not() {
     let unseen = snapshot("s", "v").taken(1, &["a", "gone"]).status(|status| {
-        status.replicas.values_mut().for_each(|holder| holder.seen = false);
+        status.replicas.values_mut().for_each(|holder| holder.reported = false);
     });
     let seen = told(seen().with(unseen.deleting()), "a", &[]);
     let (early, _) = step(&seen, "s", 14);
@@ -213,7 +217,7 @@ fn replicas_that_lost_it_are_not_named_and_without_any_it_is_not_ready() {
     assert_eq!(status_of(&seen, "s").replicas.keys().collect::<Vec<_>>(), ["b"]);
     assert!(status_of(&seen, "s").ready);
     let (seen, _) = step(&told(seen, "b", &[]), "s", 2);
-    assert_eq!((status_of(&seen, "s").ready, ready_reason(&seen, "s").0), (false, REASON_LOST.to_owned()));
+    assert_eq!((status_of(&seen, "s").ready, ready_reason(&seen, "s").0), (false, SnapshotReason::Lost.to_string()));
 }
 
 #[test]

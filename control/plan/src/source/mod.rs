@@ -50,13 +50,13 @@ pub struct Begin {
     /// `spec.sources` of the copy.
     pub sources: Vec<ReplicaSource>,
     /// `spec.copyOf` of the copy.
-    pub copy_of: String,
+    pub full_clone_of: String,
 }
 
 impl Begin {
     /// Empty, to be rebuilt or written.
     pub(crate) fn empty(place: Place) -> Self {
-        Self { place, sources: Vec::new(), copy_of: String::new() }
+        Self { place, sources: Vec::new(), full_clone_of: String::new() }
     }
 }
 
@@ -113,17 +113,17 @@ pub fn places(
         Ok(status) if present.iter().all(|copy| first(copy) == Some(status.uuid.as_str())) => status,
         // It can begin without it, or with another one of that name: it has copies.
         Ok(_) | Err(_) if least == 0 => return Ok(Vec::new()),
-        Ok(_) => return unready("OtherSnapshot", "the copies that are there began as another snapshot".to_owned()),
+        Ok(_) => return unready("SourceMismatch", "the copies that are there began as another snapshot".to_owned()),
         Err(why) => return Err(why),
     };
     let beside = observed.replicas.of_volume(volume).map(Place::of).collect();
     let mut request = Request { beside, ..Request::new(volume, spec, settings) };
     let mut scheduler = Scheduler::new(observed, settings, now);
     if spec.source.as_ref().is_some_and(|source| source.full) {
-        let whole = |place| Begin { copy_of: status.uuid.clone(), ..Begin::empty(place) };
+        let whole = |place| Begin { full_clone_of: status.uuid.clone(), ..Begin::empty(place) };
         return match scheduler.place_all(request, wanted) {
             Ok(places) => Ok(places.into_iter().map(whole).collect()),
-            Err(no_place) => unready("NoPlace", format!("{no_place}; {MAKE_SPACE}")),
+            Err(no_place) => unready("Unschedulable", format!("{no_place}; {MAKE_SPACE}")),
         };
     }
     let taken = |holder: &str| {
@@ -146,7 +146,7 @@ pub fn places(
         let holder = holders.swap_remove(index);
         request.beside.push(place.clone());
         let sources = sources(observed, holder, &status.uuid);
-        begin.push(Begin { place, sources, copy_of: String::new() });
+        begin.push(Begin { place, sources, full_clone_of: String::new() });
     }
     if begin.len() < least {
         let least = spec.min_in_sync.max(1);
@@ -158,14 +158,14 @@ pub fn places(
             has.join(", "),
             begin.len()
         );
-        return unready("NoPlace", message);
+        return unready("Unschedulable", message);
     }
     Ok(begin)
 }
 
 /// UUID of the snapshot that a copy begins as.
 pub(crate) fn first(copy: &Replica) -> Option<&str> {
-    let copied = Some(copy.spec.copy_of.as_str()).filter(|uuid| !uuid.is_empty());
+    let copied = Some(copy.spec.full_clone_of.as_str()).filter(|uuid| !uuid.is_empty());
     copy.spec.sources.first().map(|source| source.snapshot.as_str()).or(copied)
 }
 
@@ -190,7 +190,7 @@ fn base<'a>(observed: &Observed, replica: &'a Replica) -> Option<&'a ReplicaSour
 /// The volumes of which a copy rests on the snapshot, or is being made from it.
 pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
     // One that was never taken has no UUID, and a copy that begins empty names none: these two do not belong together.
-    let is_of = |copy: &Replica| !snapshot.is_empty() && copy.spec.copy_of == snapshot;
+    let is_of = |copy: &Replica| !snapshot.is_empty() && copy.spec.full_clone_of == snapshot;
     let gets = |copy: &Replica| is_of(copy) && !is_made(copy) && !copy.is_deleting();
     let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || gets(copy);
     observed.replicas.notable().filter(rests).map(|copy| copy.spec.volume_name.clone()).collect()

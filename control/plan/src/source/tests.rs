@@ -104,7 +104,7 @@ fn a_volume_that_cannot_begin_says_why() {
     let strict = seen().with(volume("c").source("s").change(|spec| spec.min_in_sync = 3));
     let (reason, message) = waits(&strict);
     assert!(
-        reason == "NoPlace" && message.contains("the copies a, b; 2 of them can be used, and at least 3"),
+        reason == "Unschedulable" && message.contains("the copies a, b; 2 of them can be used, and at least 3"),
         "{message}"
     );
     let full = seen().with(node("n1").disk("d", 100)).with(node("n2").dead());

@@ -223,7 +223,7 @@ pub(crate) fn agent(node: &str) -> AgentBuilder {
         connected: true,
         address: format!("{node}:9500"),
         data_plane: "addax-engine 0.1.0".to_owned(),
-        data_plane_instance: "p1".to_owned(),
+        data_plane_incarnation: "p1".to_owned(),
         api_version: 1,
         ..AgentView::default()
     };
@@ -270,7 +270,7 @@ impl AgentBuilder {
             copied: Default::default(),
             copying: None,
             label: None,
-            data_plane_instance: "p1".to_owned(),
+            data_plane_incarnation: "p1".to_owned(),
             changed_at: at(0),
         };
         self.view.replicas.insert(name.to_owned(), replica);
@@ -283,9 +283,9 @@ impl AgentBuilder {
             message: String::new(),
             address: Some(Address { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, nqn: nqn::volume_nqn(volume) }),
             epoch,
-            engine_instance: format!("e{epoch}"),
+            engine_incarnation: format!("e{epoch}"),
             best_effort: None,
-            record_old: false,
+            stale_record: false,
             rollbacks: Default::default(),
             replica_count: None,
             replicas: members.iter().map(|(name, mode)| ((*name).to_owned(), member(*mode))).collect(),
@@ -388,7 +388,7 @@ impl VolumeBuilder {
         let config = VolumeConfig {
             lineage: "l".to_owned(),
             epoch: 1,
-            engine_instance: "e1".to_owned(),
+            engine_incarnation: "e1".to_owned(),
             config_number: 1,
             in_sync: replicas.iter().map(|name| (*name).to_owned()).collect(),
             rebuilding: Vec::new(),
@@ -466,7 +466,7 @@ impl ReplicaBuilder {
 
     /// Its data is to be copied from those who have that snapshot.
     pub(crate) fn copy_of(mut self, snapshot: &str) -> Self {
-        self.0.spec.copy_of = snapshot.to_owned();
+        self.0.spec.full_clone_of = snapshot.to_owned();
         self
     }
 
@@ -653,7 +653,7 @@ impl SnapshotBuilder {
             status.tree_version = version;
             status.created_at = Some(Time(at(0)));
             status.ready = true;
-            let holder = |name: &&str| ((*name).to_owned(), Holder { allocated_bytes: 0, seen: true });
+            let holder = |name: &&str| ((*name).to_owned(), Holder { allocated_bytes: 0, reported: true });
             status.replicas = replicas.iter().map(holder).collect();
         })
     }

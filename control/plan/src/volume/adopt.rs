@@ -15,10 +15,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use addax_api::description::SnapshotDescription;
-use addax_api::recovery::{DiscardedReplica, RecordSummary, RecoveryAction, RecoveryOutcome, RecoveryRequest};
+use addax_api::recovery::{QuarantinedReplica, RecordSummary, RecoveryAction, RecoveryOutcome, RecoveryRequest};
 use addax_api::replica::CONDITION_INSTANCE_READY;
 use addax_api::volume::{
-    CONDITION_INITIALISED, CONDITION_RECOVERY_HOLD, LvolReference, SnapshotTree, VolumeConfig, VolumeState,
+    CONDITION_INITIALIZED, CONDITION_RECOVERY_HOLD, LvolReference, SnapshotTree, VolumeConfig, VolumeState,
 };
 use addax_api::{
     DesiredState, InstanceState, LABEL_NODE, Replica, ReplicaSpec, ResourceExt, Snapshot, Time, condition, name,
@@ -88,7 +88,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         pass.actions.push(Action::RequeueAt(patch::after(request.not_after.0, 1)));
     }
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
-    pass.set_condition(CONDITION_INITIALISED, false, reason, &message);
+    pass.set_condition(CONDITION_INITIALIZED, false, reason, &message);
 }
 
 /// Why the volume has no record after this reconcile.
@@ -268,7 +268,7 @@ fn restore_status(
     for holder in holders {
         let listed = pass.replicas.get(*holder).and_then(|replica| replica.status.as_ref()?.snapshots.as_ref());
         if listed.is_none_or(|listed| listed.contains_key(uuid)) {
-            is_confirmed &= status.replicas.entry((*holder).to_owned()).or_default().seen || listed.is_none();
+            is_confirmed &= status.replicas.entry((*holder).to_owned()).or_default().reported || listed.is_none();
         }
     }
     pass.actions.extend(patch::patches(old, &new));
@@ -351,14 +351,14 @@ fn write_record(
         snapshots: SnapshotTree {
             version: found.snapshots().values().map(|(entry, _)| entry.tree_version).max().unwrap_or(0),
             head: first.label.head.clone(),
-            head_of: first.label.head_of.clone(),
+            head_parent: first.label.head_parent.clone(),
             ..SnapshotTree::default()
         },
         ..VolumeConfig::default()
     };
     let message = format!("the volume was adopted with in-sync replica {}", config.in_sync.join(", "));
     let (at, by) = (Time(pass.now), request.map_or("adoption", |request| &request.id));
-    let quarantine = |name: &&str| DiscardedReplica {
+    let quarantine = |name: &&str| QuarantinedReplica {
         replica: (*name).to_owned(),
         at: at.clone(),
         by: by.to_owned(),
@@ -367,10 +367,10 @@ fn write_record(
     let generation = pass.settings.recovery_generation;
     let status = pass.status();
     (status.config, status.recovery_generation, status.state) = (Some(config), generation, VolumeState::Detached);
-    status.discarded = excluded.iter().map(quarantine).collect();
-    pass.set_condition(CONDITION_INITIALISED, true, "Recorded", "");
+    status.quarantined = excluded.iter().map(quarantine).collect();
+    pass.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
     if let Some(request) = request {
-        let discarded = excluded.iter().map(|name| (*name).to_owned()).collect();
-        recovery::answer(pass, request, RecoveryOutcome::Done, message, discarded);
+        let quarantined = excluded.iter().map(|name| (*name).to_owned()).collect();
+        recovery::answer(pass, request, RecoveryOutcome::Done, message, quarantined);
     }
 }

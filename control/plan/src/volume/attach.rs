@@ -172,7 +172,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     }
     // Not every node supports the volume's frontend.
     let frontend = if maintenance { Frontend::None } else { pass.new.spec.frontend };
-    let (allowed_hosts, terms) = hosts::wanted(pass, node, frontend);
+    let (allowed_hosts, access_policy) = hosts::wanted(pass, node, frontend);
     let spec = EngineSpec {
         volume_name: pass.name.to_owned(),
         node_id: node.to_owned(),
@@ -181,13 +181,13 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
         replica_addresses: recorded_addresses(pass, config),
         allowed_hosts,
         maintenance,
-        terms,
+        access_policy,
         frontend,
         reservations: pass.new.spec.reservations,
         uuid: pass.old.uuid().to_owned(),
         checksums: pass.new.spec.checksums,
         write_through: pass.new.spec.write_through,
-        encrypted_legs: pass.settings.replica_traffic_encryption,
+        encrypt_replica_traffic: pass.settings.replica_traffic_encryption,
         isolated: wants_own_process(pass.old, &pass.settings),
         image: pass.new.spec.engine_image.clone(),
     };
@@ -235,7 +235,7 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     if let Some(draft) = &mut pass.engine_new {
         draft.spec.desire_state = DesiredState::Running;
         draft.spec.replica_addresses = addresses;
-        (draft.spec.allowed_hosts, draft.spec.terms) = hosts;
+        (draft.spec.allowed_hosts, draft.spec.access_policy) = hosts;
         draft.spec.size = draft.spec.size.max(config.size);
     }
     let state = engine.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state);

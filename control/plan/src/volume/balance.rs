@@ -20,7 +20,7 @@ use super::{evict, replenish};
 use crate::model::action::{Action, Severity};
 use crate::model::observed::Tabled;
 use crate::model::patch;
-use crate::scheduler::{Flaws, NoPlace, Place, Request, Scheduler};
+use crate::scheduler::{Flaws, Place, Request, Scheduler, Unschedulable};
 use crate::source::{self, Begin};
 use crate::volume::{Pass, give_up_at};
 
@@ -84,7 +84,7 @@ impl<'p> Restless<'p> {
     }
 
     /// The best place for another copy in the stead of this one, and the flaws then.
-    fn instead_of(&self, pass: &Pass<'_>, copy: &Replica, only_local: bool) -> Result<(Flaws, Place), NoPlace> {
+    fn instead_of(&self, pass: &Pass<'_>, copy: &Replica, only_local: bool) -> Result<(Flaws, Place), Unschedulable> {
         let mut request = without(pass, &self.copies, copy);
         request.only_local |= only_local;
         let place = Scheduler::new(pass.observed, &pass.settings, pass.now).place(&request)?;
@@ -135,7 +135,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if let Some((_, place)) = moves.min_by_key(|(after, _)| *after) {
         let message = format!("a copy moves to {}/{}, which is a better place", place.node, place.disk);
         replenish::make(pass, vec![Begin::empty(place)]);
-        pass.actions.push(patch::event(pass.old, Severity::Normal, "Moving", message));
+        pass.actions.push(patch::event(pass.old, Severity::Normal, "MovingReplica", message));
     }
 }
 
@@ -160,11 +160,11 @@ pub(crate) fn judge(pass: &mut Pass<'_>, config: &VolumeConfig) {
         return pass.set_condition(CONDITION_LOCAL, true, "Local", "");
     }
     let (reason, message) = match Restless::of(pass, config).filter(|_| incoming(pass, config).is_none()) {
-        None => ("Moving", format!("no copy on {node} is in sync yet")),
+        None => ("MovingReplica", format!("no copy on {node} is in sync yet")),
         Some(now) => match now.movable(pass).map(|old| now.instead_of(pass, old, true)).min_by_key(Result::is_err) {
             None => ("Linked", "its copies share their data with other volumes, and stay with it".to_owned()),
-            Some(Err(no_place)) => ("NoPlace", no_place.to_string()),
-            Some(Ok(_)) => ("Moving", format!("no copy on {node} is in sync yet")),
+            Some(Err(no_place)) => ("Unschedulable", no_place.to_string()),
+            Some(Ok(_)) => ("MovingReplica", format!("no copy on {node} is in sync yet")),
         },
     };
     pass.set_condition(CONDITION_LOCAL, false, reason, &message);

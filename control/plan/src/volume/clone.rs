@@ -7,7 +7,7 @@
 //! *When things fail.* The condition `Scheduled` says why the volume cannot begin yet. A copy that cannot be made is
 //! done without when others can.
 
-use addax_api::volume::{CONDITION_INITIALISED, CONDITION_SCHEDULED};
+use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED};
 
 use super::Pass;
 use super::create::{initialise, is_fresh};
@@ -30,7 +30,7 @@ pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>
     known.into_iter().for_each(|name| pass.delete_replica(name));
     if !unknown.is_empty() {
         let message = format!("waiting to hear what the copies {unknown:?} hold");
-        return pass.set_condition(CONDITION_INITIALISED, false, "Waiting", &message);
+        return pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
     }
     let wanted = pass.new.spec.number_of_replicas as usize;
     let present: Vec<_> = good.iter().filter_map(|name| pass.observed.replicas.get(name)).collect();
@@ -45,11 +45,11 @@ pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>
         Ok(places) => {
             replenish::make(pass, places);
             pass.scheduled(Ok(()));
-            pass.set_condition(CONDITION_INITIALISED, false, "Waiting", "the copies are being made");
+            pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the copies are being made");
         }
         Err(why) => {
             pass.set_condition(CONDITION_SCHEDULED, false, why.reason, &why.message);
-            pass.set_condition(CONDITION_INITIALISED, false, "Waiting", "the volume cannot begin as its source yet");
+            pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the volume cannot begin as its source yet");
         }
     }
 }

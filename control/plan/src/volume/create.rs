@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use addax_api::replica::{CONDITION_INSTANCE_READY, REASON_NO_SPACE};
-use addax_api::volume::{CONDITION_INITIALISED, Robustness, VolumeConfig, VolumeState};
+use addax_api::volume::{CONDITION_INITIALIZED, Robustness, VolumeConfig, VolumeState};
 use addax_api::{InstanceState, Replica, ResourceExt, condition};
 
 use jiff::Timestamp;
@@ -47,7 +47,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         }
         let fault = doomed.iter().find_map(|name| pass.fault(&pass.replicas[name])).map(|fault| format!("{fault}; "));
         pass.scheduled(outcome.map_err(|why| fault.unwrap_or_default() + &why));
-        pass.set_condition(CONDITION_INITIALISED, false, "Waiting", "the copies are being made");
+        pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the copies are being made");
         return;
     }
     pass.scheduled(Ok(()));
@@ -86,14 +86,14 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
             },
         };
         let message = format!("waiting for the copies {}", waiting.iter().map(told).collect::<Vec<_>>().join(", "));
-        pass.set_condition(CONDITION_INITIALISED, false, "Waiting", &message);
+        pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
         return;
     }
     let config = VolumeConfig {
         // A volume that is made again under the same name has another uid, so nothing old compares with it.
         lineage: pass.old.uid().filter(|uid| !uid.is_empty()).unwrap_or_else(|| pass.name.to_owned()),
         epoch: 0,
-        engine_instance: String::new(),
+        engine_incarnation: String::new(),
         config_number: 1,
         in_sync: replicas.to_vec(),
         rebuilding: Vec::new(),
@@ -109,7 +109,7 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
     status.config = Some(config);
     status.recovery_generation = generation;
     status.state = VolumeState::Detached;
-    pass.set_condition(CONDITION_INITIALISED, true, "Recorded", "");
+    pass.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
 }
 
 pub(super) fn is_fresh(replica: &Replica) -> Option<bool> {

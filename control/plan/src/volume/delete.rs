@@ -59,7 +59,7 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
             Some(format!("; replica {}: {}", left.name_any(), blocked.message))
         });
         let message = format!("waiting for replica {} to be removed{}", left.join(", "), why.unwrap_or_default());
-        pass.set_condition(CONDITION_DELETION_BLOCKED, true, "RemovingCopies", &message);
+        pass.set_condition(CONDITION_DELETION_BLOCKED, true, "RemovingReplicas", &message);
     }
     true
 }

@@ -28,7 +28,7 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
         tell(Severity::Normal, "StateChanged", message);
     }
     if let (None, Some(why)) = (unscheduled(before), unscheduled(after)) {
-        tell(Severity::Warning, "NoPlace", why.message.clone());
+        tell(Severity::Warning, "Unschedulable", why.message.clone());
     }
     // Before there is a record nobody could have asked for its copies.
     if before.robustness != after.robustness && before.config.is_some() {

@@ -5,7 +5,7 @@
 //!
 //! *Invariant.* A host and its Secret reach the engine in one change, so that it is never let in without.
 
-use addax_api::access::{Frontend, Terms};
+use addax_api::access::{AccessPolicy, Frontend};
 use addax_api::nqn::LOCAL_HOST;
 use addax_api::placement::DataLocality;
 use addax_api::volume::{CONDITION_ACCESSIBLE, Endpoint};
@@ -22,42 +22,42 @@ pub(super) fn tickets<'a>(pass: &Pass<'a>, node: &str) -> impl Iterator<Item = &
 }
 
 /// The hosts of a new engine on that node, and their terms.
-pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, Terms) {
+pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, AccessPolicy) {
     let spec = &pass.new.spec;
-    let mut terms = Terms { qos: spec.qos, ..Terms::default() };
+    let mut access_policy = AccessPolicy { qos: spec.qos, ..AccessPolicy::default() };
     // What hosts remember of a volume is wrong once it is reverted.
     let is_maintenance = pass.engine.map_or(frontend == Frontend::None, |engine| engine.spec.maintenance);
     if spec.frontend == Frontend::None || is_maintenance || revert::is_under_way(pass) || balance::hosts_wait(pass) {
-        return (Vec::new(), terms);
+        return (Vec::new(), access_policy);
     }
     let mut tickets = tickets(pass, node);
     if frontend.is_local() {
         let is_used = tickets.any(|ticket| ticket.type_.is_for_hosts());
-        return (is_used.then(|| LOCAL_HOST.to_owned()).into_iter().collect(), terms);
+        return (is_used.then(|| LOCAL_HOST.to_owned()).into_iter().collect(), access_policy);
     }
     let mut hosts = spec.allowed_hosts.clone();
     for asked in tickets.map(|ticket| &ticket.parameters) {
         hosts.extend(asked.allowed_hosts.iter().cloned());
         let with_secret = asked.allowed_hosts.iter().filter(|_| !asked.host_secret.is_empty());
-        terms.host_secrets.extend(with_secret.map(|host| (host.clone(), asked.host_secret.clone())));
+        access_policy.host_secrets.extend(with_secret.map(|host| (host.clone(), asked.host_secret.clone())));
     }
     hosts.sort();
     hosts.dedup();
     let own = spec.host_secrets.iter().filter(|(host, _)| hosts.contains(host));
-    terms.host_secrets.extend(own.map(|(host, secret)| (host.clone(), secret.clone())));
-    (hosts, terms)
+    access_policy.host_secrets.extend(own.map(|(host, secret)| (host.clone(), secret.clone())));
+    (hosts, access_policy)
 }
 
 /// The same of an engine that goes on. One that no ticket holds any more is closed next, in order; who would be refused
 /// before that could lose commands that are to wait for the next engine.
-pub(super) fn kept(pass: &Pass<'_>, engine: &Engine) -> (Vec<String>, Terms) {
+pub(super) fn kept(pass: &Pass<'_>, engine: &Engine) -> (Vec<String>, AccessPolicy) {
     let node = engine.spec.node_id.as_str();
     let attachment = pass.observed.attachments.get(pass.name);
     let is_held = attachment.is_none_or(|found| found.spec.tickets.values().any(|ticket| ticket.node_id == node));
     if is_held || revert::is_under_way(pass) {
         wanted(pass, node, engine.spec.frontend)
     } else {
-        (engine.spec.allowed_hosts.clone(), engine.spec.terms.clone())
+        (engine.spec.allowed_hosts.clone(), engine.spec.access_policy.clone())
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) fn wait(pass: &Pass<'_>, engine: &Engine) -> bool {
     let Some(status) = &engine.status else { return true };
     let is_shut =
         || balance::hosts_wait(pass) || kept(pass, engine).0.iter().any(|host| !status.allowed_hosts.contains(host));
-    let lacks_keys = !status.access_problem.is_empty() && !engine.spec.terms.host_secrets.is_empty();
+    let lacks_keys = !status.access_error.is_empty() && !engine.spec.access_policy.host_secrets.is_empty();
     lacks_keys || (pass.old.spec.data_locality == DataLocality::StrictLocal && is_shut())
 }
 
@@ -82,9 +82,9 @@ pub(super) fn endpoint(engine: &Engine) -> Option<Endpoint> {
 
 /// Tells what the engine has against hosts.
 pub(super) fn judge(pass: &mut Pass<'_>) {
-    let problem = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.access_problem.as_str());
+    let problem = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.access_error.as_str());
     match problem.filter(|problem| !problem.is_empty()) {
-        Some(problem) => pass.set_condition(CONDITION_ACCESSIBLE, false, "NotAsWanted", problem),
+        Some(problem) => pass.set_condition(CONDITION_ACCESSIBLE, false, "AccessPolicyNotApplied", problem),
         None => {
             condition::remove(&mut pass.status().conditions, CONDITION_ACCESSIBLE);
         }

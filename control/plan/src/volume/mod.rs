@@ -52,7 +52,7 @@ use std::collections::BTreeMap;
 
 use addax_api::engine::{Mode, ReplicaMode};
 use addax_api::setting::Settings;
-use addax_api::volume::{CONDITION_INITIALISED, CONDITION_SCHEDULED, VolumeConfig, VolumeState};
+use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED, VolumeConfig, VolumeState};
 use addax_api::{
     Engine, LABEL_VOLUME, NAMESPACE, ObjectMeta, Replica, ResourceExt, Volume, VolumeAttachment, VolumeAttachmentSpec,
     VolumeStatus, condition,
@@ -141,7 +141,7 @@ impl<'a> Pass<'a> {
             None if self.old.is_deleting() => {}
             None => create::step(self),
             Some(config) => {
-                self.set_condition(CONDITION_INITIALISED, true, "Recorded", "");
+                self.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
                 members::step(self, &config);
                 rebuild_failures::record(self, &config);
                 let leaving = self.in_sync(&config).filter_map(|replica| attach::last_disk_checked_at(self, replica));
@@ -269,7 +269,9 @@ impl<'a> Pass<'a> {
     pub(crate) fn scheduled(&mut self, outcome: Result<(), String>) {
         match outcome {
             Ok(()) => self.set_condition(CONDITION_SCHEDULED, true, "Scheduled", ""),
-            Err(why) => self.set_condition(CONDITION_SCHEDULED, false, "NoPlace", &format!("{why}; {MAKE_SPACE}")),
+            Err(why) => {
+                self.set_condition(CONDITION_SCHEDULED, false, "Unschedulable", &format!("{why}; {MAKE_SPACE}"))
+            }
         }
     }
 

@@ -18,9 +18,9 @@
 //! *When things fail.* An operator's request that fails is refused with the reason; a comparison that is made by itself is
 //! tried again, and the hold says why it did not succeed.
 
-use addax_api::recovery::{self as api, RecoveryAccount, RecoveryAction, RecoveryOutcome, RecoveryRequest};
+use addax_api::recovery::{self as api, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest};
 use addax_api::volume::{
-    CONDITION_ENGINE_READY, CONDITION_INITIALISED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, Robustness,
+    CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_REBUILDING, CONDITION_RECOVERY_HOLD, Robustness,
     VolumeState,
 };
 use addax_api::{Replica, ReplicaAddress, Time, condition};
@@ -198,7 +198,7 @@ pub(super) fn failure<'a>(pass: &Pass<'a>, id: &str) -> Option<&'a CallFailure> 
 }
 
 pub(super) fn refuse(pass: &mut Pass<'_>, request: &RecoveryRequest, message: String) {
-    answer(pass, request, RecoveryOutcome::Refused, message, Vec::new());
+    answer(pass, request, RecoveryOutcome::Rejected, message, Vec::new());
 }
 
 pub(super) fn answer(
@@ -206,10 +206,10 @@ pub(super) fn answer(
     request: &RecoveryRequest,
     outcome: RecoveryOutcome,
     mut message: String,
-    discarded: Vec<String>,
+    quarantined: Vec<String>,
 ) {
     message.truncate(message.floor_char_boundary(2048));
-    let account = RecoveryAccount {
+    let account = RecoveryHistoryEntry {
         id: request.id.clone(),
         action: request.action,
         outcome,
@@ -218,8 +218,8 @@ pub(super) fn answer(
         at: Time(pass.now),
         from: None,
         to: None,
-        discarded,
-        told: false,
+        quarantined,
+        event_emitted: false,
     };
     api::append(&mut pass.status().recoveries, account);
     tell(pass);
@@ -228,10 +228,10 @@ pub(super) fn answer(
 /// Makes events of the accounts that nobody was told of.
 pub(super) fn tell(pass: &mut Pass<'_>) {
     let (volume, mut events) = (pass.old, Vec::new());
-    for account in pass.status().recoveries.iter_mut().filter(|account| !account.told) {
-        account.told = true;
+    for account in pass.status().recoveries.iter_mut().filter(|account| !account.event_emitted) {
+        account.event_emitted = true;
         let (severity, reason) = match (account.outcome, account.action) {
-            (RecoveryOutcome::Refused, _) => (Severity::Warning, "RecoveryRefused"),
+            (RecoveryOutcome::Rejected, _) => (Severity::Warning, "RecoveryRejected"),
             (_, RecoveryAction::ForceOpen) => (Severity::Warning, "ForcedOpen"),
             (_, RecoveryAction::Recover) => (Severity::Normal, "RecordRecovered"),
             (_, RecoveryAction::Purge) => (Severity::Normal, "ReplicaPurged"),
@@ -251,14 +251,14 @@ fn begin_purge(pass: &mut Pass<'_>, request: &RecoveryRequest) {
         return refuse(pass, request, why);
     }
     let name = request.replica.clone();
-    let aside: Vec<String> = pass.status().discarded.iter().map(|discarded| discarded.replica.clone()).collect();
-    let Some(discarded) = pass.status().discarded.iter_mut().find(|discarded| discarded.replica == name) else {
+    let aside: Vec<String> = pass.status().quarantined.iter().map(|quarantined| quarantined.replica.clone()).collect();
+    let Some(quarantined) = pass.status().quarantined.iter_mut().find(|quarantined| quarantined.replica == name) else {
         let allowed = if aside.is_empty() { "there is none".to_owned() } else { format!("of {}", aside.join(", ")) };
         let why = format!("replica is {name:?}: a copy that was set aside is required, {allowed}");
         return refuse(pass, request, why);
     };
-    discarded.purging = true;
-    let message = format!("the copy {name}, which request {} set aside, goes with its data", discarded.by);
+    quarantined.purging = true;
+    let message = format!("the copy {name}, which request {} set aside, goes with its data", quarantined.by);
     answer(pass, request, RecoveryOutcome::Done, message, vec![name]);
 }
 
@@ -266,12 +266,12 @@ fn begin_purge(pass: &mut Pass<'_>, request: &RecoveryRequest) {
 fn purge(pass: &mut Pass<'_>) {
     let lost: Vec<String> =
         pass.replicas.iter().filter(|(_, replica)| replica.spec.confirm_loss).map(|(name, _)| name.clone()).collect();
-    pass.status().discarded.iter_mut().for_each(|aside| aside.purging |= lost.contains(&aside.replica));
+    pass.status().quarantined.iter_mut().for_each(|aside| aside.purging |= lost.contains(&aside.replica));
     let going: Vec<String> =
-        pass.status().discarded.iter().filter(|aside| aside.purging).map(|aside| aside.replica.clone()).collect();
+        pass.status().quarantined.iter().filter(|aside| aside.purging).map(|aside| aside.replica.clone()).collect();
     for name in going {
         match pass.replicas.get(&name).map(Tabled::is_deleting) {
-            None => pass.status().discarded.retain(|aside| aside.replica != name),
+            None => pass.status().quarantined.retain(|aside| aside.replica != name),
             Some(false) => pass.delete_replica(&name),
             Some(true) => {}
         }
@@ -287,13 +287,13 @@ fn hold(pass: &mut Pass<'_>) -> Option<Hold> {
         let used: Vec<String> = used.map(|(name, _)| name.clone()).collect();
         return (!used.is_empty()).then_some(Hold::Missing(used));
     }
-    let found_old = pass.engine.and_then(|engine| engine.status.as_ref()).is_some_and(|status| status.record_old);
+    let found_old = pass.engine.and_then(|engine| engine.status.as_ref()).is_some_and(|status| status.stale_record);
     let generation = pass.settings.recovery_generation;
     let status = pass.status();
-    status.record_in_doubt |= found_old;
+    status.stale_record |= found_old;
     match status.recovery_generation < generation {
         true => Some(Hold::Restored),
-        false => status.record_in_doubt.then_some(Hold::Old),
+        false => status.stale_record.then_some(Hold::Old),
     }
 }
 
@@ -357,14 +357,14 @@ fn show(pass: &mut Pass<'_>, hold: Option<&Hold>) {
             ),
         ),
         Hold::Restored => ("ClusterRestored", format!("the cluster was restored from a backup: {compared}")),
-        Hold::Old => ("RecordOld", format!("a copy knows more than the record: {compared}")),
+        Hold::Old => ("StaleRecord", format!("a copy knows more than the record: {compared}")),
     };
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
     pass.status().robustness = Robustness::Unknown;
     // Its advice was derived from the record that is in doubt.
     condition::remove(&mut pass.status().conditions, CONDITION_REBUILDING);
     if matches!(hold, Hold::Missing(_)) {
-        pass.set_condition(CONDITION_INITIALISED, false, reason, &message);
+        pass.set_condition(CONDITION_INITIALIZED, false, reason, &message);
     }
 }
 

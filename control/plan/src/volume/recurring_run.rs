@@ -1,7 +1,8 @@
 //! A run on one volume, carried out by the volume's owner.
 
+use addax_api::reason::SnapshotReason;
 use addax_api::recurring_job::{JobPhase, JobRun, LABEL_TAKEN_BY, RecurringJob, Task};
-use addax_api::snapshot::{CONDITION_READY, REASON_LIMIT_REACHED, REASON_NO_SPACE};
+use addax_api::snapshot::CONDITION_READY;
 use addax_api::volume::VolumeState;
 use addax_api::{LABEL_VOLUME, NAMESPACE, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, condition, name};
 use jiff::Timestamp;
@@ -136,7 +137,9 @@ fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         if wish.is_none() {
             pass.actions.push(Action::Create(Box::new(Object::Snapshot(wanted(pass, job, run)))));
         }
-        if why.is_none_or(|ready| ![REASON_LIMIT_REACHED, REASON_NO_SPACE].contains(&ready.reason.as_str())) {
+        if why
+            .is_none_or(|ready| ready.reason != SnapshotReason::LimitReached && ready.reason != SnapshotReason::NoSpace)
+        {
             return;
         }
         // The volume may have no more: the oldest goes first, unless it is the last one.
@@ -173,7 +176,11 @@ fn too_late(why: &str) -> String {
 
 /// The snapshot that a run takes.
 fn wanted(pass: &Pass<'_>, job: &RecurringJob, run: &JobRun) -> Snapshot {
-    let due = job.status.as_ref().and_then(|status| status.run_at.as_ref()).map_or(Timestamp::UNIX_EPOCH, |at| at.0);
+    let due = job
+        .status
+        .as_ref()
+        .and_then(|status| status.last_schedule_time.as_ref())
+        .map_or(Timestamp::UNIX_EPOCH, |at| at.0);
     let description = format!("recurring job {}, run {} of {due:.0}", job.name_any(), run.run);
     let mut snapshot = Snapshot::new(
         &run.snapshot,

@@ -186,7 +186,7 @@ pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<Begin>) {
     let size = pass.config().map_or(pass.new.spec.size, |config| config.size);
     let object = pass.old.reference();
     let mut index = 0u32;
-    for Begin { place, sources, copy_of } in places {
+    for Begin { place, sources, full_clone_of } in places {
         // The same snapshot gives the same names, so a pass that is made twice makes nothing twice; another version of
         // the volume gives others, so a name is never used again. A pass that ended half way through has made some of
         // them: those are there already, and the rest take the names behind them.
@@ -204,7 +204,7 @@ pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<Begin>) {
             disk_id: place.disk,
             size,
             sources,
-            copy_of,
+            full_clone_of,
             desire_state: DesiredState::Running,
             ..ReplicaSpec::default()
         };

@@ -143,7 +143,7 @@ fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String
         let full = full.filter(|(_, missing)| *missing > 0).map(|(replica, missing)| {
             format!("{} is rebuilt when {} more are free on its disk; ", named(replica), bytes(missing))
         });
-        return ("NoPlace", full.take(1).chain([no_place.message.clone()]).collect());
+        return ("Unschedulable", full.take(1).chain([no_place.message.clone()]).collect());
     }
     match pass.in_sync(config).find_map(|replica| pass.fault(replica)) {
         Some(fault) => ("Waiting", fault.with_remedy()),
@@ -176,7 +176,7 @@ fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
         loss::of_replica(pass.observed, replica, pass.now).obstacle(pass.observed, &replica.name_any(), pass.now)
     };
     if let Some(why) = unneeded.iter().find_map(last_copy) {
-        return Some(("LastSnapshotCopy", why));
+        return Some(("LastSnapshotReplica", why));
     }
     // A deleted replica that has left the record reports its own obstacles.
     let is_pending = |(name, replica): &(&String, &Replica)| {

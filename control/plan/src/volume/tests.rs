@@ -165,7 +165,7 @@ fn a_lost_record_is_never_made_anew_while_a_replica_holds_data() {
         .with(replica("c", "v").on("n3", "d").running().fresh(true));
     let (actions, after) = step(seen, 0);
     assert_eq!(status(&after).config, None);
-    assert!(message(&after, CONDITION_INITIALISED).contains("the copy b was in use before"));
+    assert!(message(&after, CONDITION_INITIALIZED).contains("the copy b was in use before"));
     assert!(deleted(&actions).is_empty() && created(&actions).is_empty());
 }
 
@@ -228,7 +228,7 @@ fn a_host_comes_with_the_secret_of_the_volume_or_else_with_that_of_its_ticket() 
     seen.attachments.put(tickets.into());
     seen.volumes.put(volume.into());
     let (_, after) = step(seen, 0);
-    let secrets = &after.engine_of("v").unwrap().spec.terms.host_secrets;
+    let secrets = &after.engine_of("v").unwrap().spec.access_policy.host_secrets;
     assert_eq!(serde_json::json!(secrets), serde_json::json!({"nqn.a": "own", "nqn.b": "ticket"}));
 }
 

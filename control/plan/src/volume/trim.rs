@@ -22,7 +22,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
             return pass.actions.push(Action::RequeueAt(patch::after(pass.now, 5)));
         };
         match &engine.trim {
-            Some(trim) if !trim.is_over => return,
+            Some(trim) if !trim.finished => return,
             Some(trim) if trim.id == *id && trim.file_systems == 0 && trim.error.is_empty() => {
                 done.skipped = format!("no file system of the volume is mounted on node {node}");
             }

@@ -106,7 +106,7 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
     });
     m.add("addax_get_info", When::Always, |app, params| async move {
         params::none(params.as_ref(), "addax_get_info")?;
-        Ok(json!({ "engine_instance": app.instance().to_string(), "version": env!("CARGO_PKG_VERSION"),
+        Ok(json!({ "engine_incarnation": app.instance().to_string(), "version": env!("CARGO_PKG_VERSION"),
             "pid": std::process::id(), "features": ["mirror"] }))
     });
     m.add("addax_wait_events", When::Runtime, |app, params| async move {

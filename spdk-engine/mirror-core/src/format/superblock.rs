@@ -30,7 +30,7 @@ use std::collections::BTreeSet;
 use super::{META_BLOCK_BYTES, MetaError, array, put, u32_at, u64_at};
 use crate::LEGS_MAX;
 use crate::membership::record::{
-    Config, ConfigNumber, EngineInstance, Epoch, Head, HeadId, Lineage, NAME_BYTES_MAX, ReplicaId, SnapshotId, Tree,
+    Config, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, Lineage, NAME_BYTES_MAX, ReplicaId, SnapshotId, Tree,
     TreeVersion, VolumeId,
 };
 use crate::rollback::{Checkpoint, Checkpoints};
@@ -167,7 +167,7 @@ impl Superblock {
         put_text(&mut block, AT_VOLUME, self.volume.as_str());
         put_text(&mut block, AT_REPLICA, self.replica.as_str());
         put_text(&mut block, AT_LINEAGE, record.lineage.as_str());
-        put_text(&mut block, AT_ENGINE_INSTANCE, record.engine_instance.as_str());
+        put_text(&mut block, AT_ENGINE_INSTANCE, record.engine_incarnation.as_str());
         put_text(&mut block, AT_INSTANCE, &self.instance);
         for (i, name) in record.in_sync.iter().chain(&record.rebuilding).enumerate() {
             put_text(&mut block, AT_NAMES + i * NAME_FIELD, name.as_str());
@@ -213,8 +213,8 @@ impl Superblock {
         let record = Config {
             lineage: Lineage::new(text(block, AT_LINEAGE, "lineage")?).map_err(no_name("lineage"))?,
             epoch: Epoch(u64_at(block, AT_EPOCH)),
-            engine_instance: EngineInstance::new(text(block, AT_ENGINE_INSTANCE, "engine_instance")?)
-                .map_err(no_name("engine_instance"))?,
+            engine_incarnation: EngineIncarnation::new(text(block, AT_ENGINE_INSTANCE, "engine_incarnation")?)
+                .map_err(no_name("engine_incarnation"))?,
             config_number: ConfigNumber(u64_at(block, AT_CONFIG_NUMBER)),
             in_sync,
             rebuilding,

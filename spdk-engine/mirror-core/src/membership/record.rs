@@ -152,7 +152,7 @@ name_type!(
 );
 name_type!(
     /// Name of one run of an engine; new at every start.
-    EngineInstance,
+    EngineIncarnation,
     "engine instance"
 );
 name_type!(
@@ -250,7 +250,7 @@ pub struct ConfigVersion {
     /// Epoch of the record.
     pub epoch: Epoch,
     /// Engine that owns the epoch.
-    pub engine_instance: EngineInstance,
+    pub engine_incarnation: EngineIncarnation,
     /// Configuration number.
     pub config_number: ConfigNumber,
     /// Whether the record says "closed cleanly".
@@ -265,7 +265,7 @@ pub struct Config {
     /// Epoch `g`.
     pub epoch: Epoch,
     /// Engine instance `e` that raised the record to this epoch.
-    pub engine_instance: EngineInstance,
+    pub engine_incarnation: EngineIncarnation,
     /// Configuration number `k`.
     pub config_number: ConfigNumber,
     /// In-sync set `S`: its members have every acknowledged write.
@@ -292,7 +292,7 @@ impl Config {
         ConfigVersion {
             lineage: self.lineage.clone(),
             epoch: self.epoch,
-            engine_instance: self.engine_instance.clone(),
+            engine_incarnation: self.engine_incarnation.clone(),
             config_number: self.config_number,
             clean: self.clean,
         }

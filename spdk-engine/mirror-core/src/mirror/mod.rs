@@ -229,7 +229,7 @@ impl Mirror {
             writes_vs_writes: options.bug == Some(crate::PlantedBug::Rule02NoOverlapOrder),
             reads_vs_writes: options.bug == Some(crate::PlantedBug::Rule03ReadsDoNotWait),
         });
-        core.open_equalise(params.equalise_from)?;
+        core.open_equalise(params.resync_from)?;
         core.update_expected();
         Ok(core)
     }
@@ -238,7 +238,7 @@ impl Mirror {
     fn open_equalise(&mut self, from: Option<LegId>) -> Result<(), CoreError> {
         let Some(source) = from else { return Ok(()) };
         if self.legs.get(source).is_none_or(|l| l.role != Role::Member) {
-            return Err(CoreError::EqualiseFrom(source.0));
+            return Err(CoreError::ResyncFrom(source.0));
         }
         for leg in self.legs.iter_mut().filter(|l| l.role == Role::Member && l.id != source) {
             leg.unequal = true;

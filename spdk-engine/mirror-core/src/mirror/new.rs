@@ -56,7 +56,7 @@ pub enum CoreError {
     },
     /// The leg to copy from is not a member.
     #[error("equalise_from is leg {0}: it must be a member of in_sync")]
-    EqualiseFrom(u32),
+    ResyncFrom(u32),
     /// The meta areas cannot have this layout.
     #[error("meta: {0}")]
     Meta(#[from] MetaError),
@@ -111,7 +111,7 @@ pub(crate) fn check_bounds(params: &mut OpenParams) -> Result<(), CoreError> {
 /// The bits to start with, when the volume has meta areas.
 pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError> {
     let Some(meta) = params.meta.take() else { return Ok(None) };
-    if let Some(leg) = params.equalise_from {
+    if let Some(leg) = params.resync_from {
         return Err(CoreError::EqualiseWithBits(leg.0));
     }
     let options = &params.options;

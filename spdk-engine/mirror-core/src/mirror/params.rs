@@ -132,7 +132,7 @@ pub struct OpenParams {
     pub legs: Vec<LegInit>,
     /// When set, members may be unequal (strict mode after an unclean stop): this one is copied over the other
     /// members before any host command is served.
-    pub equalise_from: Option<LegId>,
+    pub resync_from: Option<LegId>,
     /// When set, legs with a meta area keep write-intent bits and superblocks. Not together with `equalise_from`.
     pub meta: Option<MetaInit>,
     /// The volume was closed in order before: nothing that members hold waits for a flush.

@@ -21,7 +21,7 @@ pub struct Status {
     /// `S` may not shrink further and acknowledgements wait.
     pub frozen: bool,
     /// Members are being made equal; hosts wait.
-    pub equalising: bool,
+    pub resyncing: bool,
     /// Reads whose data is there and whose answer waits until every member has confirmed (rule 16).
     pub held_reads: usize,
     /// Hosts that were attached before it was opened have to detach (rule 1).
@@ -149,7 +149,7 @@ impl Mirror {
             inflight: self.host.len(),
             swapping: self.gate.pending.is_some(),
             frozen: self.frozen,
-            equalising: self.barrier.is_some() || self.writes_wait,
+            resyncing: self.barrier.is_some() || self.writes_wait,
             held_reads: self.lease.held,
             hosts_must_detach: self.hosts_must_detach,
             replica_count: self.replica_count,

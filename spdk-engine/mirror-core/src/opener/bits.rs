@@ -142,7 +142,7 @@ impl Opener {
             && superblock.record.lineage == config.lineage
             && superblock.record.config_number > config.config_number;
         let (found, recorded) = (superblock.record.config_number, config.config_number);
-        newer.then(|| OpenError::RecordOld { replica: replica.clone(), found, recorded })
+        newer.then(|| OpenError::StaleRecord { replica: replica.clone(), found, recorded })
     }
 
     fn is_trusted(&self, superblock: &Superblock, replica: &ReplicaId, geometry: &Geometry) -> bool {
@@ -195,7 +195,7 @@ impl Opener {
             return promoted.clone();
         }
         if base.members_min() > 1 && promoted.len() > 1 {
-            self.equalise_from = self.legs.iter().find(|l| l.replica == source).map(|l| l.leg);
+            self.resync_from = self.legs.iter().find(|l| l.replica == source).map(|l| l.leg);
             return promoted.clone();
         }
         self.inherited = Some(RegionBits::full(regions));
@@ -259,7 +259,7 @@ impl Opener {
         legs: &[LegInit],
     ) -> Option<MetaInit> {
         let regions = geometry?.regions();
-        let used = self.equalise_from.is_none() && legs.iter().any(|l| l.meta);
+        let used = self.resync_from.is_none() && legs.iter().any(|l| l.meta);
         let inherited = self.inherited.take();
         let served = self.served;
         // A record that says "clean" was carried by all of its members when it was closed.

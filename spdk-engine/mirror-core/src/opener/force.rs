@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::membership::record::{Config, EngineInstance, Epoch, Head, Lineage, ReplicaId, Tree};
+use crate::membership::record::{Config, EngineIncarnation, Epoch, Head, Lineage, ReplicaId, Tree};
 
 /// What was found of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct ForceEvidence {
     /// The lineage that the record gets; never used before.
     pub new_lineage: Lineage,
     /// Who does it; never used by an engine.
-    pub author: EngineInstance,
+    pub author: EngineIncarnation,
 }
 
 /// The record that goes on, and what becomes of the others.
@@ -155,7 +155,7 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
     let config = Config {
         lineage: evidence.new_lineage.clone(),
         epoch: record.epoch.max(promoted),
-        engine_instance: evidence.author.clone(),
+        engine_incarnation: evidence.author.clone(),
         config_number: record.config_number.next(),
         in_sync: BTreeSet::from([chosen.clone()]),
         rebuilding: BTreeSet::new(),
@@ -197,7 +197,7 @@ mod tests {
         let record = Config {
             lineage: Lineage::new("l").unwrap(),
             epoch: Epoch(9),
-            engine_instance: EngineInstance::new("e").unwrap(),
+            engine_incarnation: EngineIncarnation::new("e").unwrap(),
             config_number: ConfigNumber(5),
             in_sync: ids(members),
             rebuilding: BTreeSet::new(),
@@ -213,7 +213,7 @@ mod tests {
             chosen: id(chosen),
             held: None,
             new_lineage: Lineage::new("new").unwrap(),
-            author: EngineInstance::new("author").unwrap(),
+            author: EngineIncarnation::new("author").unwrap(),
         }
     }
 

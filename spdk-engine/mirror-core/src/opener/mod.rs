@@ -105,7 +105,7 @@ pub struct Opener {
     first_promoted_at: Option<Nanos>,
     /// The wait for the old engine's lease was told.
     lease_told: bool,
-    equalise_from: Option<LegId>,
+    resync_from: Option<LegId>,
     legs: Vec<LegInit>,
     connected: u32,
     /// Of the last engine that may have served.
@@ -134,7 +134,7 @@ impl Opener {
             candidates: BTreeMap::new(),
             first_promoted_at: None,
             lease_told: false,
-            equalise_from: None,
+            resync_from: None,
             legs: Vec::new(),
             connected: 0,
             served: None,
@@ -202,7 +202,7 @@ impl Opener {
         }
         match result {
             Ok(record) => self.raise(record, out),
-            Err(RecordError::NotFound) => self.fail(OpenError::NoRecord, out),
+            Err(RecordError::NotFound) => self.fail(OpenError::NoMembershipRecord, out),
             Err(RecordError::Unavailable) => {
                 self.phase = Phase::Reading { retry_at: Some(now.saturating_add(self.params.waits.retry_ns)) };
             }
@@ -217,13 +217,13 @@ impl Opener {
         }
         let mut next = record.clone();
         next.epoch = record.epoch.next();
-        next.engine_instance = self.params.engine_instance.clone();
+        next.engine_incarnation = self.params.engine_incarnation.clone();
         next.clean = false;
         if let Some(previous) = &self.params.previous {
             next.keep_checkpoints(previous);
         }
         self.was_clean = record.clean;
-        self.follows_dead = self.params.dead_engines.contains(&record.engine_instance);
+        self.follows_dead = self.params.dead_engines.contains(&record.engine_incarnation);
         let in_vain = self.params.in_vain.filter(|v| v.raised == record.epoch);
         self.served = Some(in_vain.map_or(record.epoch, |v| v.served));
         let cas = self.send_cas(record, next, out);
@@ -276,7 +276,7 @@ impl Opener {
             self.fail(OpenError::Superseded, out);
             return;
         };
-        let same_engine = current.epoch == cas.base.epoch && current.engine_instance == cas.base.engine_instance;
+        let same_engine = current.epoch == cas.base.epoch && current.engine_incarnation == cas.base.engine_incarnation;
         // A number that fell is an old copy of the record (rule 21).
         if same_engine && current.config_number >= cas.base.config_number {
             self.raise(current, out);
@@ -467,7 +467,7 @@ impl Opener {
             num_blocks: config.size_blocks,
             config,
             legs,
-            equalise_from: self.equalise_from,
+            resync_from: self.resync_from,
             meta,
             flushed: self.was_clean,
             hosts_must_detach: self.hosts_must_detach,
@@ -532,7 +532,7 @@ fn promote(options: &Options, config: &Config, replica: &ReplicaId) -> OpenActio
     OpenAction::Promote {
         replica: replica.clone(),
         epoch: config.epoch,
-        engine_instance: config.engine_instance.clone(),
+        engine_incarnation: config.engine_incarnation.clone(),
         head,
         member: config.in_sync.contains(replica),
         confirmed: config.checkpoints.get(replica).copied(),

@@ -31,7 +31,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::format::Superblock;
-use crate::membership::record::{Config, ConfigNumber, EngineInstance, Epoch, Lineage, ReplicaId, Tree};
+use crate::membership::record::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId, Tree};
 use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
 
 /// How often engines may have raised the epoch in a record that was lost without a replica that knows it: more than one that
@@ -88,7 +88,7 @@ pub struct Evidence {
     /// The lineage that a rebuilt record gets; never used before.
     pub new_lineage: Lineage,
     /// Who rebuilds it; never used by an engine.
-    pub author: EngineInstance,
+    pub author: EngineIncarnation,
 }
 
 /// Why an operator has to decide.
@@ -211,7 +211,7 @@ fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Co
     let rebuilt = Config {
         lineage: evidence.new_lineage.clone(),
         epoch: recorded.map_or(promoted, |r| r.epoch.max(promoted)),
-        engine_instance: evidence.author.clone(),
+        engine_incarnation: evidence.author.clone(),
         config_number: recorded.map_or(newest.config_number, |r| r.config_number.max(newest.config_number)).next(),
         // Superblocks that say so prove nothing: an engine that came after may have made members equal, and not be done.
         clean: false,
@@ -236,7 +236,8 @@ fn keep(record: &Config, promoted: Epoch, evidence: &Evidence) -> Recovery {
     if record.epoch >= promoted {
         return Recovery::Keep;
     }
-    let raised = Config { epoch: promoted, engine_instance: evidence.author.clone(), clean: false, ..record.clone() };
+    let raised =
+        Config { epoch: promoted, engine_incarnation: evidence.author.clone(), clean: false, ..record.clone() };
     Recovery::Raise(Box::new(with_checkpoints(raised, &record.lineage, evidence)))
 }
 
@@ -249,7 +250,7 @@ pub enum KeepReason {
     Recorded(&'static str),
     /// Nobody knows the record.
     #[error("there is no record: its data may be the last copy")]
-    NoRecord,
+    NoMembershipRecord,
     /// It could not be read.
     #[error("its superblock could not be read")]
     Unread,
@@ -278,7 +279,7 @@ pub enum KeepReason {
 /// # Errors
 /// Why it has to stay.
 pub fn may_delete(record: Option<&Config>, replica: &ReplicaId, report: &Report) -> Result<(), KeepReason> {
-    let record = record.ok_or(KeepReason::NoRecord)?;
+    let record = record.ok_or(KeepReason::NoMembershipRecord)?;
     if record.in_sync.contains(replica) {
         return Err(KeepReason::Recorded("in_sync"));
     }

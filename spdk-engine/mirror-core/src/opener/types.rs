@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::LEGS_MAX;
 use crate::events::{LegId, Nanos, SwapId, SwapOutcome};
 use crate::membership::record::{
-    Config, ConfigError, ConfigNumber, ConfigVersion, EngineInstance, Epoch, Head, Lineage, ReplicaId, VolumeId,
+    Config, ConfigError, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, Lineage, ReplicaId, VolumeId,
 };
 use crate::mirror::params::{OpenParams, Options};
 use crate::rollback::{Checkpoint, Rollback};
@@ -49,7 +49,7 @@ pub struct OpenerParams {
     /// Bytes of a block.
     pub block_size: u32,
     /// This run of the engine; never used before.
-    pub engine_instance: EngineInstance,
+    pub engine_incarnation: EngineIncarnation,
     /// When set, a record of another lineage is refused.
     pub lineage: Option<Lineage>,
     /// Replicas on this machine.
@@ -59,7 +59,7 @@ pub struct OpenerParams {
     /// served, all older ones were fenced everywhere, or their lease was over. So is one that never served, but was
     /// raised on top of such a one ([`crate::Opener::follows_dead`]). Any other last owner is not: it may never have
     /// served, and one before it may still be reading.
-    pub dead_engines: BTreeSet<EngineInstance>,
+    pub dead_engines: BTreeSet<EngineIncarnation>,
     /// Epochs that the runner's own last attempts raised without ever serving; see [`RaisedInVain`].
     pub in_vain: Option<RaisedInVain>,
     /// [`crate::Mirror::record`] of the runner's last core: the membership store may lack its checkpoints (rule 24).
@@ -130,7 +130,7 @@ pub struct ReplicaFacts {
 pub enum OpenError {
     /// The arbiter has no record (rule 21: not a new volume).
     #[error("the arbiter has no record of the volume")]
-    NoRecord,
+    NoMembershipRecord,
     /// The record breaks an invariant.
     #[error("the record is invalid: {0}")]
     BadRecord(#[from] ConfigError),
@@ -164,7 +164,7 @@ pub enum OpenError {
     RolledBack(Vec<Rollback>),
     /// A replica knows more than the record: that is an old copy (rule 21), and has to be recovered first.
     #[error("replica {replica} knows config_number {found}, the record has {recorded}: the record is an old copy")]
-    RecordOld {
+    StaleRecord {
         /// Which.
         replica: ReplicaId,
         /// What it knows.
@@ -244,7 +244,7 @@ pub enum OpenAction {
         /// The new epoch.
         epoch: Epoch,
         /// The new owner.
-        engine_instance: EngineInstance,
+        engine_incarnation: EngineIncarnation,
         /// What it has to serve from now on; `None` when the volume was never reverted. A member whose head is another one
         /// changes over to it; one that has not prepared it is not promoted ([`PromoteError::Unusable`]).
         head: Option<Head>,

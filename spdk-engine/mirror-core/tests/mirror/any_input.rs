@@ -333,7 +333,7 @@ proptest! {
             Some(inherited) => with_bits(&members, &joiners, min, inherited),
             None => params(&members, &joiners, min),
         };
-        p.equalise_from = (equalise && min == 2 && inherited.is_none()).then_some(LegId(1));
+        p.resync_from = (equalise && min == 2 && inherited.is_none()).then_some(LegId(1));
         p.options = Options { max_inflight: 16, live_regions_max: 4, ..p.options };
         let legs = p.legs.iter().map(|l| (l.leg, l.replica.clone())).collect();
         // What an earlier engine left: nothing that this one may rely on.

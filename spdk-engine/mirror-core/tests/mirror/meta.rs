@@ -5,7 +5,7 @@ use mirror_core::format::{
     Superblock, decode_bits, decode_stamps, encode_bits, encode_stamps, newest_superblock,
 };
 use mirror_core::{
-    Config, ConfigNumber, EngineInstance, Epoch, Head, HeadId, Lineage, ReplicaId, SnapshotId, Tree, TreeVersion,
+    Config, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, Lineage, ReplicaId, SnapshotId, Tree, TreeVersion,
     VolumeId,
 };
 use proptest::prelude::*;
@@ -36,7 +36,7 @@ fn superblock() -> impl Strategy<Value = Superblock> {
             record: Config {
                 lineage: Lineage::new(&names.2).unwrap(),
                 epoch: Epoch(numbers.0),
-                engine_instance: EngineInstance::new(&names.3).unwrap(),
+                engine_incarnation: EngineIncarnation::new(&names.3).unwrap(),
                 config_number: ConfigNumber(numbers.1),
                 in_sync: replicas[..split].iter().cloned().collect(),
                 rebuilding: replicas[split..].iter().cloned().collect(),
@@ -193,7 +193,7 @@ fn the_bytes_are_those_of_version_1() {
         record: Config {
             lineage: Lineage::new("l").unwrap(),
             epoch: Epoch(0x0102),
-            engine_instance: EngineInstance::new("e").unwrap(),
+            engine_incarnation: EngineIncarnation::new("e").unwrap(),
             config_number: ConfigNumber(3),
             in_sync: [ReplicaId::new("r1").unwrap()].into(),
             rebuilding: [ReplicaId::new("r2").unwrap()].into(),
@@ -251,7 +251,7 @@ fn what_does_not_fit_is_refused_by_name() {
         record: Config {
             lineage: Lineage::new("l").unwrap(),
             epoch: Epoch(1),
-            engine_instance: EngineInstance::new("e").unwrap(),
+            engine_incarnation: EngineIncarnation::new("e").unwrap(),
             config_number: ConfigNumber(1),
             in_sync: names.into_iter().collect(),
             rebuilding: Default::default(),

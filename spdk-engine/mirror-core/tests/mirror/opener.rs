@@ -4,7 +4,7 @@ use crate::common::opening::{Bench, clean};
 
 use crate::common::{MS, config, replica, set};
 use mirror_core::{
-    Config, ConfigNumber, EngineInstance, Epoch, LegId, Lineage, OpenAction, OpenError, OpenEvent, OpenInput,
+    Config, ConfigNumber, EngineIncarnation, Epoch, LegId, Lineage, OpenAction, OpenError, OpenEvent, OpenInput,
     PromoteError, RecordError, SwapOutcome,
 };
 
@@ -13,7 +13,7 @@ fn rule_15_the_epoch_is_raised_before_anybody_is_promoted() {
     let mut b = Bench::new();
     b.record(clean(&["a", "b"], &[], 1));
     let (_, next) = b.asked().unwrap();
-    assert_eq!((next.epoch, next.engine_instance.as_str(), next.clean), (Epoch(6), "e6", false));
+    assert_eq!((next.epoch, next.engine_incarnation.as_str(), next.clean), (Epoch(6), "e6", false));
     assert_eq!(next.config_number, ConfigNumber(10), "no set changed");
     assert!(b.promotes().is_empty());
     b.cas(SwapOutcome::Committed);
@@ -29,7 +29,7 @@ fn after_a_clean_close_all_promoted_members_stay() {
     let params = b.connect();
     assert_eq!(params.config.in_sync, set(&["a", "b"]));
     assert!(params.legs.iter().all(|l| l.up) && params.legs[1].local);
-    assert_eq!(params.equalise_from, None);
+    assert_eq!(params.resync_from, None);
     assert!(b.opener.is_finished());
     mirror_core::Mirror::open(params).unwrap();
 }
@@ -91,7 +91,7 @@ fn strict_mode_keeps_its_members_and_makes_them_equal_first() {
     b.promoted("b", Ok(()));
     let params = b.connect();
     assert_eq!(params.config.in_sync, set(&["a", "b"]));
-    let source = params.legs.iter().find(|l| Some(l.leg) == params.equalise_from).unwrap();
+    let source = params.legs.iter().find(|l| Some(l.leg) == params.resync_from).unwrap();
     assert_eq!(source.replica, replica("b"));
     mirror_core::Mirror::open(params).unwrap();
 }
@@ -199,13 +199,13 @@ fn rule_21_a_newer_epoch_a_missing_record_and_another_lineage_end_the_attempt() 
     b.record(clean(&["a"], &[], 1));
     let mut current = config(&["a"], &[], 1);
     current.epoch = Epoch(6);
-    current.engine_instance = EngineInstance::new("other").unwrap();
+    current.engine_incarnation = EngineIncarnation::new("other").unwrap();
     b.cas(SwapOutcome::Refused { current });
     assert_eq!(b.failed(), Some(OpenError::Superseded));
 
     let mut b = Bench::new();
     b.input(OpenInput::RecordRead { result: Err(RecordError::NotFound) });
-    assert_eq!(b.failed(), Some(OpenError::NoRecord));
+    assert_eq!(b.failed(), Some(OpenError::NoMembershipRecord));
 
     let mut b = Bench::new();
     b.record(Config { lineage: Lineage::new("other").unwrap(), ..clean(&["a"], &[], 1) });

@@ -62,7 +62,7 @@ fn rule_18_the_union_of_all_members_is_inherited_and_nobody_leaves() {
     b.bits(2, Ok(area("c", 5, &[])));
     let params = b.ready().unwrap();
     assert_eq!((inherited(&params), params.config.in_sync.len()), (vec![1, 4], 3));
-    assert!(params.equalise_from.is_none() && params.legs.iter().all(|l| l.meta));
+    assert!(params.resync_from.is_none() && params.legs.iter().all(|l| l.meta));
     mirror_core::Mirror::open(params).unwrap();
 }
 
@@ -120,7 +120,7 @@ fn rule_18_without_any_readable_bits_one_is_copied_to_the_others() {
     let mut b = asked_for_bits(&["a", "b"], 2);
     b.unreadable(&[(0, "a"), (1, "b")]);
     let params = b.ready().unwrap();
-    assert!(params.equalise_from.is_none(), "superblocks have to carry the record (rule 6)");
+    assert!(params.resync_from.is_none(), "superblocks have to carry the record (rule 6)");
     assert_eq!((inherited(&params).len(), params.config.in_sync.len()), (16, 2));
 }
 
@@ -129,7 +129,7 @@ fn rule_06_strict_mode_keeps_superblocks_where_there_are_meta_areas() {
     let mut b = asked_but(&["a", "b"], 2, &["b"]);
     b.unreadable(&[(0, "a")]);
     let params = b.ready().unwrap();
-    assert!(params.equalise_from.is_none() && params.legs.iter().any(|l| !l.meta));
+    assert!(params.resync_from.is_none() && params.legs.iter().any(|l| !l.meta));
     assert_eq!((inherited(&params).len(), params.config.in_sync.len()), (16, 2));
     mirror_core::Mirror::open(params).unwrap();
 }
@@ -151,7 +151,7 @@ fn rule_21_a_replica_that_carries_a_later_record_shows_that_it_is_an_old_copy() 
     b.bits(0, Ok(carries("a", 10, "l")));
     b.bits(1, Ok(carries("b", 11, "l")));
     let (found, recorded) = (ConfigNumber(11), ConfigNumber(10));
-    assert_eq!(b.failed(), Some(OpenError::RecordOld { replica: replica("b"), found, recorded }));
+    assert_eq!(b.failed(), Some(OpenError::StaleRecord { replica: replica("b"), found, recorded }));
 }
 
 #[test]

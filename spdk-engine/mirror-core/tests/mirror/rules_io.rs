@@ -464,5 +464,5 @@ fn parameters_that_contradict_each_other_are_refused() {
     assert!(matches!(refused(&|p| p.config.in_sync.clear()), Some(CoreError::Config(_))));
     assert!(matches!(refused(&|p| p.options.max_inflight = 0), Some(CoreError::Bound { .. })));
     assert!(matches!(refused(&|p| p.options.copy_queue_depth = 65), Some(CoreError::Bound { .. })));
-    assert!(matches!(refused(&|p| p.equalise_from = Some(LegId(2))), Some(CoreError::EqualiseFrom(2))));
+    assert!(matches!(refused(&|p| p.resync_from = Some(LegId(2))), Some(CoreError::ResyncFrom(2))));
 }

@@ -2,7 +2,7 @@
 
 use crate::common::{Bench, MS, config, params, replica, set};
 use mirror_core::{
-    ConfigNumber, DropReason, EngineInstance, Epoch, Event, HostError, Input, LegError, LegId, Op, StopReason,
+    ConfigNumber, DropReason, EngineIncarnation, Epoch, Event, HostError, Input, LegError, LegId, Op, StopReason,
     SwapOutcome, SwapReason,
 };
 
@@ -560,7 +560,7 @@ fn rule_15_another_owner_in_the_record_stops_everything() {
     b.reply(w, 1, Err(LegError::Media));
     let mut current = config(&["b"], &[], 1);
     current.epoch = Epoch(6);
-    current.engine_instance = EngineInstance::new("e6").unwrap();
+    current.engine_incarnation = EngineIncarnation::new("e6").unwrap();
     b.answer(SwapOutcome::Refused { current });
     assert!(matches!(b.stopped, Some(StopReason::Superseded { .. })));
     assert_eq!(b.result_of(w), Some(Err(HostError::PathGone)));
@@ -595,7 +595,7 @@ fn legs_that_may_not_be_added_are_dropped() {
 #[test]
 fn strict_mode_after_an_unclean_stop_serves_nothing_before_all_are_equal() {
     let mut p = params(&["a", "b"], &[], 2);
-    p.equalise_from = Some(LegId(0));
+    p.resync_from = Some(LegId(0));
     let mut b = Bench::new(p);
     let (w, r) = (b.write(0, 1), b.read(5, 1));
     assert!(b.ios_of(w).is_empty() && b.ios_of(r).is_empty());
@@ -611,7 +611,7 @@ fn strict_mode_after_an_unclean_stop_serves_nothing_before_all_are_equal() {
 #[test]
 fn equalising_takes_another_source_when_the_first_leaves() {
     let mut p = params(&["a", "b", "c"], &[], 2);
-    p.equalise_from = Some(LegId(0));
+    p.resync_from = Some(LegId(0));
     let mut b = Bench::new(p);
     let r = b.read(5, 1);
     b.lose(0);
@@ -624,7 +624,7 @@ fn equalising_takes_another_source_when_the_first_leaves() {
 #[test]
 fn equalising_takes_another_source_when_the_first_cannot_be_read() {
     let mut p = params(&["a", "b", "c"], &[], 2);
-    p.equalise_from = Some(LegId(0));
+    p.resync_from = Some(LegId(0));
     let mut b = Bench::new(p);
     let r = b.read(5, 1);
     let copy = b.copies()[0];
@@ -639,7 +639,7 @@ fn equalising_takes_another_source_when_the_first_cannot_be_read() {
 #[test]
 fn equalising_waits_for_copies_in_flight_before_it_takes_another_source() {
     let mut p = params(&["a", "b", "c"], &[], 2);
-    p.equalise_from = Some(LegId(0));
+    p.resync_from = Some(LegId(0));
     let mut b = Bench::new(p);
     // The first window is read from a and on its way to both, the one beside it cannot be read.
     let reads = b.copies();
@@ -662,7 +662,7 @@ fn equalising_waits_for_copies_in_flight_before_it_takes_another_source() {
 #[test]
 fn equalising_goes_on_with_a_member_that_comes_back_late() {
     let mut p = params(&["a", "b"], &[], 2);
-    p.equalise_from = Some(LegId(0));
+    p.resync_from = Some(LegId(0));
     let mut b = Bench::new(p);
     let r = b.read(5, 1);
     b.lose(1);

@@ -314,7 +314,7 @@ fn parameters_of_meta_areas_that_contradict_each_other_are_refused() {
     p.options.region_blocks = 8;
     assert_eq!(Mirror::open(p).err(), Some(CoreError::Regions { given: 16, regions: 8 }));
     let mut p = with_bits(&["a", "b"], &[], 2, &[]);
-    p.equalise_from = Some(LegId(0));
+    p.resync_from = Some(LegId(0));
     assert_eq!(Mirror::open(p).err(), Some(CoreError::EqualiseWithBits(0)));
     let mut p = params(&["a"], &[], 1);
     p.options.live_regions_max = 0;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use crate::common::{self, Bench, MS, REGION, config, params, regions, replica, set, superblock, with_bits};
 use mirror_core::format::{META_BLOCK_BYTES, ReplicaState, Superblock, encode_bits};
 use mirror_core::{
-    Config, EngineInstance, Epoch, Input, LegError, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
-    OpenParams, OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, StopReason, SwapOutcome,
-    VolumeId,
+    Config, EngineIncarnation, Epoch, Input, LegError, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent,
+    OpenInput, OpenParams, OpenWaits, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, StopReason,
+    SwapOutcome, VolumeId,
 };
 
 /// An opener that has promoted members; each with the instance it has now.
@@ -22,10 +22,10 @@ impl Opening {
         let opener = Opener::new(OpenerParams {
             volume: VolumeId::new("v").unwrap(),
             block_size: 512,
-            engine_instance: EngineInstance::new("e6").unwrap(),
+            engine_incarnation: EngineIncarnation::new("e6").unwrap(),
             lineage: None,
             local: [].into(),
-            dead_engines: [EngineInstance::new("e5").unwrap()].into(),
+            dead_engines: [EngineIncarnation::new("e5").unwrap()].into(),
             in_vain: None,
             previous: None,
             options: Options { region_blocks: REGION, ..Options::default() },
@@ -174,7 +174,7 @@ fn rule_01_strict_mode_makes_a_changed_member_equal_before_it_serves() {
     let mut b = Opening::new(&config(&["a", "b"], &[], 2), &[("a", "a2"), ("b", "b1")], true);
     b.connect(&[("a", Some("a1")), ("b", Some("b1"))]);
     let params = b.ready().unwrap();
-    assert_eq!((params.equalise_from, params.config.in_sync.len()), (None, 2));
+    assert_eq!((params.resync_from, params.config.in_sync.len()), (None, 2));
     let changed: Vec<_> = params.legs.iter().filter(|l| l.changed).map(|l| l.replica.clone()).collect();
     assert_eq!(changed, [replica("a")]);
     let options = Options { region_blocks: REGION, ..common::params(&["a"], &[], 1).options };

@@ -6,7 +6,7 @@ use crate::common::{self, config, replica, set};
 use mirror_core::opener::recover::{
     AskReason, Evidence, KeepReason, Recovery, ReplicaKnows, Report, may_delete, recover,
 };
-use mirror_core::{Checkpoint, Config, ConfigNumber, EngineInstance, Epoch, Lineage};
+use mirror_core::{Checkpoint, Config, ConfigNumber, EngineIncarnation, Epoch, Lineage};
 
 /// A replica that knows configuration `k` with these members, promoted to epoch 5.
 fn knows(k: u64, in_sync: &[&str]) -> Report {
@@ -22,7 +22,7 @@ fn change(report: &Report, change: impl FnOnce(&mut ReplicaKnows)) -> Report {
 
 fn evidence(record: Option<Config>, replicas: &[(&str, Report)]) -> Evidence {
     let replicas: BTreeMap<_, _> = replicas.iter().map(|(name, report)| (replica(name), report.clone())).collect();
-    let (new_lineage, author) = (Lineage::new("l2").unwrap(), EngineInstance::new("operator").unwrap());
+    let (new_lineage, author) = (Lineage::new("l2").unwrap(), EngineIncarnation::new("operator").unwrap());
     Evidence { record, replicas, new_lineage, author }
 }
 
@@ -76,8 +76,8 @@ fn rule_21_a_record_that_is_kept_is_raised_above_the_fence_of_the_recovery() {
     let record = config(&["a", "b"], &[], 1);
     let e = evidence(Some(record.clone()), &[("a", fenced(10)), ("b", fenced(9))]);
     let Recovery::Raise(raised) = recover(&e) else { panic!("{:?}", recover(&e)) };
-    assert_eq!((raised.epoch, raised.engine_instance.as_str()), (Epoch(6), "operator"));
-    let same = Config { epoch: record.epoch, engine_instance: record.engine_instance.clone(), ..*raised.clone() };
+    assert_eq!((raised.epoch, raised.engine_incarnation.as_str()), (Epoch(6), "operator"));
+    let same = Config { epoch: record.epoch, engine_incarnation: record.engine_incarnation.clone(), ..*raised.clone() };
     assert_eq!(same, record, "lineage, sets and number stay");
     record.check_successor(&raised).unwrap();
 }
@@ -138,8 +138,8 @@ fn rule_22_data_goes_only_after_a_swap_took_the_replica_out() {
 fn rule_22_an_orphan_as_new_as_the_record_or_without_a_record_stays() {
     let record = config(&["a"], &[], 1);
     let c = replica("c");
-    assert_eq!(may_delete(None, &c, &knows(1, &["c"])), Err(KeepReason::NoRecord));
-    assert_eq!(may_delete(None, &c, &Report::Empty), Err(KeepReason::NoRecord));
+    assert_eq!(may_delete(None, &c, &knows(1, &["c"])), Err(KeepReason::NoMembershipRecord));
+    assert_eq!(may_delete(None, &c, &Report::Empty), Err(KeepReason::NoMembershipRecord));
     assert_eq!(may_delete(Some(&record), &c, &Report::Unread), Err(KeepReason::Unread));
     let as_new = may_delete(Some(&record), &c, &knows(10, &["c"]));
     assert!(matches!(as_new, Err(KeepReason::AsNewAsRecord { .. })));

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::common::{Bench, MS, REGION, opened, replica, set, warm, with_bits};
 use mirror_core::format::{META_BLOCK_BYTES, ReplicaState, newest_superblock};
 use mirror_core::{
-    Checkpoint, Config, DropReason, EngineInstance, Event, Input, LegId, MetaUnreadable, Nanos, OpenAction, OpenError,
-    OpenEvent, OpenInput, OpenParams, OpenWaits, Opener, OpenerParams, Options, Payload, PromoteError, ReplicaFacts,
-    StopReason, SwapOutcome, SwapReason, VolumeId,
+    Checkpoint, Config, DropReason, EngineIncarnation, Event, Input, LegId, MetaUnreadable, Nanos, OpenAction,
+    OpenError, OpenEvent, OpenInput, OpenParams, OpenWaits, Opener, OpenerParams, Options, Payload, PromoteError,
+    ReplicaFacts, StopReason, SwapOutcome, SwapReason, VolumeId,
 };
 
 const SECOND: Nanos = 1_000 * MS;
@@ -56,10 +56,10 @@ fn open(record: &Config, images: &[(&str, &[u8])], facts: &ReplicaFacts) -> Open
     let mut opener = Opener::new(OpenerParams {
         volume: VolumeId::new("v").unwrap(),
         block_size: 512,
-        engine_instance: EngineInstance::new("e6").unwrap(),
+        engine_incarnation: EngineIncarnation::new("e6").unwrap(),
         lineage: None,
         local: [].into(),
-        dead_engines: [record.engine_instance.clone()].into(),
+        dead_engines: [record.engine_incarnation.clone()].into(),
         in_vain: None,
         previous: None,
         options: Options { region_blocks: REGION, ..Options::default() },

@@ -99,7 +99,7 @@ fn rule_19_none_while_regions_are_inherited() {
 #[test]
 fn rule_19_none_while_members_are_copied_in_full() {
     let mut p = params(&["a", "b"], &[], 2);
-    p.equalise_from = Some(LegId(0));
+    p.resync_from = Some(LegId(0));
     let mut b = Bench::new(p);
     begin(&mut b, "s");
     assert_eq!(ended(&b), Some(Err(SnapshotError::Unequal { regions: 0 })));

@@ -117,16 +117,16 @@ impl Agent {
     pub(super) async fn start_engine(self, request: pb::StartEngineRequest) -> Answer<pb::Engine> {
         let volume = request.volume;
         let known = self.engine(&volume, |_| {}).ok().filter(|engine| engine.state() == pb::State::Running);
-        let before = known.as_ref().and_then(|engine| engine.program.clone());
+        let before = known.as_ref().and_then(|engine| engine.image_state.clone());
         let program =
             request.isolated.then(|| self.fleet.look(&self.node, |machine| machine.replace(before, request.image)));
         if known.is_some() {
-            return self.engine(&volume, |engine| engine.program = program);
+            return self.engine(&volume, |engine| engine.image_state = program);
         }
         // The API refuses a record without a member.
         let open = |config: &mut VolumeConfig| {
             config.epoch += 1;
-            (config.engine_instance, config.clean) = (format!("{}-{}", self.node, config.epoch), false);
+            (config.engine_incarnation, config.clean) = (format!("{}-{}", self.node, config.epoch), false);
             config.in_sync.retain(|name| self.fleet.reaches(name));
         };
         let config = self.swap(&volume, None, open).await?;
@@ -136,10 +136,10 @@ impl Agent {
             state: pb::State::Running.into(),
             epoch: config.epoch,
             replicas: self.modes(request.replicas.into_iter().map(|member| member.replica), &config),
-            engine_instance: config.engine_instance,
+            engine_incarnation: config.engine_incarnation,
             allowed_hosts: request.allowed_hosts,
-            terms: request.terms,
-            program,
+            access_policy: request.access_policy,
+            image_state: program,
             integrity: Some(pb::Integrity::default()),
             ..pb::Engine::default()
         };
@@ -179,7 +179,7 @@ impl Agent {
 
     pub(super) async fn set_allowed_hosts(self, request: pb::SetAllowedHostsRequest) -> Answer<pb::Engine> {
         self.engine(&request.volume, |engine| {
-            (engine.allowed_hosts, engine.terms) = (request.allowed_hosts, request.terms)
+            (engine.allowed_hosts, engine.access_policy) = (request.allowed_hosts, request.access_policy)
         })
     }
 
@@ -207,7 +207,7 @@ impl Agent {
         }
         let revert = |config: &mut VolumeConfig| {
             if config.snapshots.head != head {
-                (config.snapshots.head, config.snapshots.head_of) = (head.clone(), snapshot.clone());
+                (config.snapshots.head, config.snapshots.head_parent) = (head.clone(), snapshot.clone());
                 config.snapshots.version += 1;
                 config.epoch += 1;
             }
@@ -234,8 +234,8 @@ impl Agent {
 
     pub(super) async fn verify_volume(self, request: pb::VerifyVolumeRequest) -> Answer<pb::Engine> {
         let found = pb::Integrity {
-            pass: request.id,
-            is_over: true,
+            scrub_id: request.id,
+            finished: true,
             ..self.fleet.look(&self.node, |machine| machine.integrity.clone())
         };
         self.engine(&request.volume, |engine| engine.integrity = Some(found))
@@ -243,7 +243,7 @@ impl Agent {
 
     pub(super) async fn trim_volume(self, request: pb::TrimVolumeRequest) -> Answer<pb::Engine> {
         let done =
-            pb::Trim { id: request.id, is_over: true, ..self.fleet.look(&self.node, |machine| machine.trim.clone()) };
+            pb::Trim { id: request.id, finished: true, ..self.fleet.look(&self.node, |machine| machine.trim.clone()) };
         self.engine(&request.volume, |engine| engine.trim = Some(done))
     }
 
@@ -264,8 +264,8 @@ impl Agent {
         let status = json!({"status": {
             "config": {"lineage": id, "configNumber": config.config_number + 1, "inSync": [replica]},
             "recoveries": [{"id": id, "action": "forceOpen", "outcome": "done", "message": "forced",
-                "requestedBy": requested_by, "at": now, "discarded": others}],
-            "discarded": others.iter().map(|name| json!({"replica": name, "at": now, "by": id})).collect::<Vec<_>>(),
+                "requestedBy": requested_by, "at": now, "quarantined": others}],
+            "quarantined": others.iter().map(|name| json!({"replica": name, "at": now, "by": id})).collect::<Vec<_>>(),
         }});
         self.fleet
             .volumes

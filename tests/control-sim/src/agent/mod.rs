@@ -83,9 +83,9 @@ impl Fleet {
                 node: node.to_owned(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 data_plane: "model".to_owned(),
-                data_plane_instance: "1".to_owned(),
+                data_plane_incarnation: "1".to_owned(),
                 has_mirror: true,
-                program: Some(pb::Program::default()),
+                image_state: Some(pb::ImageState::default()),
                 ..pb::Info::default()
             };
         });
@@ -131,10 +131,19 @@ impl Agent {
 
 impl Machine {
     /// A process becomes another image, if that comes up.
-    fn replace(&self, program: Option<pb::Program>, wanted: String) -> pb::Program {
+    fn replace(&self, program: Option<pb::ImageState>, wanted: String) -> pb::ImageState {
         match self.broken_images.contains(&wanted) {
-            true => pb::Program { error: format!("'{wanted}' was given up"), wanted, ..program.unwrap_or_default() },
-            false => pb::Program { running: wanted.clone(), proven: wanted.clone(), wanted, error: String::new() },
+            true => pb::ImageState {
+                error: format!("'{wanted}' was given up"),
+                desired: wanted,
+                ..program.unwrap_or_default()
+            },
+            false => pb::ImageState {
+                running: wanted.clone(),
+                last_known_good: wanted.clone(),
+                desired: wanted,
+                error: String::new(),
+            },
         }
     }
 }

@@ -79,7 +79,7 @@ service! {
         copy_snapshot(CopySnapshotRequest) -> CopySnapshotResponse;
     } not modelled {
         list_replicas(ListReplicasRequest) -> ListReplicasResponse;
-        promote_replica(PromoteReplicaRequest) -> Replica;
+        activate_replica(ActivateReplicaRequest) -> Replica;
         snapshot_replica(SnapshotReplicaRequest) -> ReplicaSnapshot;
         prepare_head(PrepareHeadRequest) -> PrepareHeadResponse;
         discard_head(DiscardHeadRequest) -> DiscardHeadResponse;
@@ -147,9 +147,9 @@ async fn feed(agent: Agent, watcher: mpsc::Sender<Answer<pb::Event>>) -> Option<
         let objects = agent.fleet.look(&agent.node, |now| {
             let info = (std::mem::replace(&mut told.info, now.info.clone()) != now.info)
                 .then(|| Object::Info(now.info.clone()));
-            let disks = news(&mut told.disks, &now.disks, Object::Disk, Object::DiskGone);
-            let replicas = news(&mut told.replicas, &now.replicas, Object::Replica, Object::ReplicaGone);
-            let engines = news(&mut told.engines, &now.engines, Object::Engine, Object::EngineGone);
+            let disks = news(&mut told.disks, &now.disks, Object::Disk, Object::DiskRemoved);
+            let replicas = news(&mut told.replicas, &now.replicas, Object::Replica, Object::ReplicaRemoved);
+            let engines = news(&mut told.engines, &now.engines, Object::Engine, Object::EngineRemoved);
             (!now.silent).then(|| info.into_iter().chain(disks).chain(replicas).chain(engines))
         })?;
         for object in objects.chain(synced.take()) {

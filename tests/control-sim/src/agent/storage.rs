@@ -20,7 +20,7 @@ impl Agent {
         };
         self.change(|machine| {
             let disk = machine.disks.entry(wish.name.clone()).or_insert(new);
-            disk.wish = Some(wish);
+            disk.spec = Some(wish);
             Ok(disk.clone())
         })
     }
@@ -134,7 +134,9 @@ impl Agent {
     }
 
     pub(super) async fn use_image(self, request: pb::ImageRequest) -> Answer<pb::ImageResponse> {
-        self.change(|machine| machine.info.program = Some(machine.replace(machine.info.program.clone(), request.name)));
+        self.change(|machine| {
+            machine.info.image_state = Some(machine.replace(machine.info.image_state.clone(), request.name))
+        });
         Ok(pb::ImageResponse {})
     }
 

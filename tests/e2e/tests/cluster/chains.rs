@@ -49,7 +49,7 @@ fn wait_complete(cluster: &LocalCluster) {
         let in_sync = cluster.volume(VOLUME).unwrap()["status"]["config"]["inSync"].as_array().unwrap().clone();
         let found = snapshots(cluster);
         let has =
-            |snapshot: &Value, name: &Value| snapshot["status"]["replicas"][name.as_str().unwrap()]["seen"] == true;
+            |snapshot: &Value, name: &Value| snapshot["status"]["replicas"][name.as_str().unwrap()]["reported"] == true;
         if in_sync.len() == 3 && found.iter().all(|one| in_sync.iter().all(|name| has(one, name))) {
             return;
         }

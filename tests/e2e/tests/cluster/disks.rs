@@ -159,7 +159,7 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
     let grown = until_status(&cluster, "node-1", "disk-1", |status| {
         status["storageMaximum"].as_u64().is_some_and(|size| size > 31 << 30) && status["storageUsed"] == 4 << 20
     });
-    assert_eq!(condition(&grown, "GrowthBlocked")["status"], "True");
+    assert_eq!(condition(&grown, "ExpansionBlocked")["status"], "True");
 
     // The path is lost. The agent, and then the data plane, restart while only the other one has the file open.
     fs::rename(&disk, &kept).unwrap();
@@ -236,7 +236,11 @@ fn an_lvstore_of_others_is_imported_counted_and_left_alone() {
         assert!(status["storageUnmanaged"].as_i64().unwrap() > 0, "{found:#}");
         // Replicas have blocks of 4096 bytes.
         let usable = condition(&found, "Schedulable");
-        assert_eq!(usable["reason"], if block_size == 4096 { "Schedulable" } else { "BlockSize" }, "{found:#}");
+        assert_eq!(
+            usable["reason"],
+            if block_size == 4096 { "Schedulable" } else { "UnsupportedBlockSize" },
+            "{found:#}"
+        );
         cluster.cli(&["disk", "remove", "node-1", disk]).unwrap();
         let after = disk_image::lvols(&path).unwrap();
         assert!(before == after, "{disk}: an lvol of others was changed");

@@ -85,7 +85,7 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
     }
     assert_eq!(cluster.volume(VOLUME).unwrap()["spec"]["size"], 48 << 20);
     want(&cluster, 60 << 20); // 60 TiB
-    let held = cluster.wait(VOLUME, "refused for lack of room", |found| is_held(found, "NoRoom")).unwrap();
+    let held = cluster.wait(VOLUME, "refused for lack of room", |found| is_held(found, "InsufficientSpace")).unwrap();
     assert_eq!(mib(&held), 48);
     use_the_end(&cluster, &target, 48);
     assert!(load.is_running());

@@ -97,8 +97,9 @@ impl Bench {
                 && place["offset"].as_u64() == Some(number * BLOCK)
                 && place["outcome"] == outcome
         };
-        let told =
-            |found: &Value| found["status"]["integrity"]["damage"].as_array().is_some_and(|all| all.iter().any(is_it));
+        let told = |found: &Value| {
+            found["status"]["integrity"]["corruptions"].as_array().is_some_and(|all| all.iter().any(is_it))
+        };
         self.cluster.wait(VOLUME, "told of the damage", told).unwrap();
     }
 }

@@ -180,7 +180,7 @@ fn io_is_counted_passes_are_traced_and_an_orphan_is_found() {
     objects.count("orphans", json!({"spec": {"volumeName": "data", "diskID": "disk-1"}}), 3);
     let name = objects.list("orphans", &json!({}))[0]["metadata"]["name"].as_str().unwrap().to_owned();
     assert_eq!(cluster.json(&["uninstall", "--delete-all-data"]).unwrap().as_array().unwrap().len(), 3);
-    objects.says(&format!("orphans/{name}"), "Kept", "NoRecord", "");
+    objects.says(&format!("orphans/{name}"), "Retained", "NoMembershipRecord", "");
     cluster.cli(&["orphan", "delete", &name]).unwrap();
     assert_eq!(cluster.images("data", &[]).unwrap().len(), 2);
 }

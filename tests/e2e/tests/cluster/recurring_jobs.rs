@@ -117,5 +117,5 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     }
     assert_eq!(list(&cluster, "one").len(), 4, "it is not in the default group");
     let table = cluster.cli(&["recurring-job", "list"]).unwrap();
-    assert!(table.contains("tidy") && table.contains("Following") && !table.contains("often"), "{table}");
+    assert!(table.contains("tidy") && table.contains("ScheduleActive") && !table.contains("often"), "{table}");
 }

@@ -19,7 +19,7 @@ fn cli(cluster: &LocalCluster, line: &str) -> Result<String, String> {
 fn add_image(cluster: &LocalCluster, name: &str, program: &[u8]) -> Result<String, String> {
     let path = cluster.dir().join(format!("addax-engine-{name}"));
     fs::write(&path, program).unwrap();
-    cli(cluster, &format!("engine-image add {name} --program {}", path.display()))
+    cli(cluster, &format!("engine-image add {name} --binary {}", path.display()))
 }
 
 fn engine() -> Vec<u8> {
@@ -57,7 +57,7 @@ fn all_nodes_change_their_engine_under_load_and_go_back_from_one_that_does_not_s
         add_image(&cluster, "other", b"#!/bin/sh\n").unwrap_err().contains("does not say that it is an addax-engine")
     );
     let forged = format!(
-        "engine-image add forged --sha256 {} --program {}/addax-engine-other",
+        "engine-image add forged --sha256 {} --binary {}/addax-engine-other",
         "0".repeat(64),
         cluster.dir().display()
     );

@@ -354,7 +354,7 @@ impl Cluster {
         let disk = json!({"storageScheduled": 0, "storageAvailable": 100 * GIB});
         let found = self.until(&path, json!({"status": {"ownerID": node, "diskStatus": {"d": disk}}}));
         if found["status"]["kubernetes"].is_object() {
-            self.status(&path, json!({"kubernetes": {"gone": true}}));
+            self.status(&path, json!({"kubernetes": {"deleted": true}}));
             self.patch(&format!("{path}/status"), json!({"status": {"kubernetes": null}}));
         }
         if found["spec"]["disks"]["e"].is_object() {

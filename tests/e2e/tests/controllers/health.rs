@@ -29,7 +29,7 @@ fn a_deleted_replica_stays_until_its_snapshot_has_been_copied(c: &mut Cluster) {
     c.in_sync("12");
     let holder = format!("replicas/{}", c.copy("n1"));
     c.delete(&holder);
-    c.says(&holder, "DeletionBlocked", "LastSnapshotCopy", "`addax snapshot delete s`");
+    c.says(&holder, "DeletionBlocked", "LastSnapshotReplica", "`addax snapshot delete s`");
     c.refuse_nothing();
     c.until(&holder, GONE);
     c.stays(S, json!({"status": {"ready": true}}));
@@ -49,7 +49,7 @@ fn an_error_of_an_agent_reaches_the_snapshot_that_is_being_deleted(c: &mut Clust
     c.snapshot("s");
     c.refuse("delete_replica_snapshot", Code::Internal);
     c.delete(S);
-    c.says(S, "DeletionBlocked", "RemovingCopies", "`addax node show n1`");
+    c.says(S, "DeletionBlocked", "RemovingReplicas", "`addax node show n1`");
 }
 
 fn used_space_is_shown_and_a_nearly_full_disk_warns(c: &mut Cluster) {

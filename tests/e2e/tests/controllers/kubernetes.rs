@@ -78,7 +78,7 @@ fn is_tainted(c: &Cluster) -> bool {
 fn the_zone_of_a_node_is_that_of_its_label(c: &mut Cluster) {
     join(c, "n1");
     c.declare("v", json!({"numberOfReplicas": 2, "nodeSelector": ["12"], "replicaZoneSoftAntiAffinity": false}));
-    c.says(V, "Scheduled", "NoPlace", "zone");
+    c.says(V, "Scheduled", "Unschedulable", "zone");
     c.patch(K, json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "a"}}}));
     c.in_sync("12");
 }
@@ -130,7 +130,7 @@ fn a_drain_waits_for_attached_volumes(c: &mut Cluster) {
 fn a_drain_waits_for_the_last_copy(c: &mut Cluster) {
     c.make("v", "1", json!({"offlineReplicaRebuilding": true}));
     cordon(c, "n1");
-    c.says(N, "Drainable", "LastCopy", "v");
+    c.says(N, "Drainable", "LastReplica", "v");
     c.stays(BUDGET, json!({}));
     c.edit(V, json!({"numberOfReplicas": 2}));
     c.until(BUDGET, GONE);
@@ -142,17 +142,17 @@ fn two_drains_do_not_take_both_copies(c: &mut Cluster) {
     cordon(c, "n2");
     c.says("nodes/n2", "Drainable", "Drainable", "");
     cordon(c, "n1");
-    c.says(N, "Drainable", "LastCopy", "v");
+    c.says(N, "Drainable", "LastReplica", "v");
 }
 
 fn a_drain_keeps_as_many_copies_as_writes_need(c: &mut Cluster) {
     c.make("v", "12", json!({"minInSync": 2}));
     cordon(c, "n1");
-    c.says(N, "Drainable", "LastCopy", "v");
+    c.says(N, "Drainable", "LastReplica", "v");
 }
 
 fn a_drain_moves_only_copies_by_choice(c: &mut Cluster) {
-    c.set("node-drain-policy", "evict-last-copy");
+    c.set("node-drain-policy", "evict-last-replica");
     c.make("w", "12", json!({}));
     c.make("v", "1", json!({}));
     c.edit(V, json!({"nodeSelector": ["4"]}));
@@ -198,7 +198,7 @@ fn a_node_that_has_left_kubernetes_goes_when_no_volume_needs_it(c: &mut Cluster)
     join(c, "n1");
     c.lose("n1");
     c.delete(K);
-    c.stays(N, json!({"status": {"kubernetes": {"gone": true}}}));
+    c.stays(N, json!({"status": {"kubernetes": {"deleted": true}}}));
     c.delete(V);
     c.until(N, GONE);
     c.until(V, GONE);
@@ -208,7 +208,7 @@ fn a_volume_shows_its_claim_and_its_pods(c: &mut Cluster) {
     workload(c);
     c.status(
         V,
-        json!({"kubernetes": {"persistentVolume": "p", "claim": "addax-system/c", "pods": ["bare", "db", "web"]}}),
+        json!({"kubernetes": {"persistentVolume": "p", "persistentVolumeClaim": "addax-system/c", "pods": ["bare", "db", "web"]}}),
     );
     c.delete("pods/db");
     c.status(V, json!({"kubernetes": {"pods": ["bare", "web"]}}));

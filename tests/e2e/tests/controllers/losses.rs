@@ -6,7 +6,7 @@ const WAIT: &str = "replica-replenishment-wait-interval";
 
 fn break_disk(c: &Cluster, node: &str) {
     c.fleet.change(node, |machine| {
-        machine.disks.get_mut("d").unwrap().reason = "DeviceGone".to_owned();
+        machine.disks.get_mut("d").unwrap().reason = "DeviceRemoved".to_owned();
         machine.replicas.values_mut().for_each(|replica| replica.set_state(pb::State::Error));
     });
 }
@@ -52,7 +52,7 @@ fn without_a_place_it_stays_degraded(c: &mut Cluster) {
     c.set(WAIT, "0");
     c.serve("1234");
     c.lose("n4");
-    c.says(V, "Scheduled", "NoPlace", "");
+    c.says(V, "Scheduled", "Unschedulable", "");
     c.says(V, "Redundant", "Degraded", "3 of 4");
 }
 
@@ -192,7 +192,7 @@ fn the_copy_of_a_broken_disk_is_made_elsewhere(c: &mut Cluster) {
 
 fn a_broken_disk_gets_no_copy(c: &mut Cluster) {
     break_disk(c, "n2");
-    wait(|| c.get("nodes/n2").to_string(), |node| node.contains("DeviceGone"));
+    wait(|| c.get("nodes/n2").to_string(), |node| node.contains("DeviceRemoved"));
     c.rest();
     c.declare("v", json!({}));
     c.in_sync("134");
@@ -351,14 +351,14 @@ fn a_forced_opening_sets_the_other_copies_aside(c: &mut Cluster) {
     c.told(V, "ForcedOpen");
     let other = format!("replicas/{}", c.copy("n2"));
     c.delete(&other);
-    c.says(&other, "DeletionBlocked", "Discarded", "");
+    c.says(&other, "DeletionBlocked", "Quarantined", "");
 }
 
 fn a_forced_opening_that_the_agent_refuses_is_not_asked_for_again(c: &mut Cluster) {
     c.make("v", "12", json!({}));
     c.refuse("recover_volume", Code::FailedPrecondition);
     force_open(c, &c.copy("n1"));
-    c.told(V, "RecoveryRefused");
+    c.told(V, "RecoveryRejected");
     c.rest();
     assert_eq!(c.calls("recover_volume"), 1);
 }
@@ -366,7 +366,7 @@ fn a_forced_opening_that_the_agent_refuses_is_not_asked_for_again(c: &mut Cluste
 fn a_stranger_cannot_be_forced_open(c: &mut Cluster) {
     c.make("v", "12", json!({}));
     force_open(c, "x");
-    c.told(V, "RecoveryRefused");
+    c.told(V, "RecoveryRejected");
     assert_eq!(c.calls("recover_volume"), 0);
 }
 

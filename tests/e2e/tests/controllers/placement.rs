@@ -14,14 +14,14 @@ fn fill(c: &Cluster, node: &str, free: u64) {
 
 fn copies_are_placed_all_or_none(c: &mut Cluster) {
     c.declare("v", json!({"numberOfReplicas": 5}));
-    c.says(V, "Scheduled", "NoPlace", "");
-    c.told(V, "NoPlace");
+    c.says(V, "Scheduled", "Unschedulable", "");
+    c.told(V, "Unschedulable");
     c.count("replicas", json!({}), 0);
 }
 
 fn copies_share_a_node_only_by_choice(c: &mut Cluster) {
     c.declare("v", json!({"numberOfReplicas": 2, "nodeSelector": ["1"]}));
-    c.says(V, "Scheduled", "NoPlace", "");
+    c.says(V, "Scheduled", "Unschedulable", "");
     c.edit(V, json!({"replicaSoftAntiAffinity": true}));
     c.in_sync("11");
 }
@@ -41,7 +41,7 @@ fn copies_spread_over_zones(c: &mut Cluster) {
 fn hard_zones_wait_for_another_zone(c: &mut Cluster) {
     c.zones("aaaa");
     c.declare("v", json!({"numberOfReplicas": 2, "replicaZoneSoftAntiAffinity": false}));
-    c.says(V, "Scheduled", "NoPlace", "zone");
+    c.says(V, "Scheduled", "Unschedulable", "zone");
     c.zones("aaab");
     wait(|| c.members(), |nodes| nodes.ends_with('4'));
 }
@@ -56,7 +56,7 @@ fn copies_on_one_node_take_different_disks(c: &mut Cluster) {
 fn hard_disks_wait_for_another_disk(c: &mut Cluster) {
     c.set("replica-disk-soft-anti-affinity", "false");
     c.declare("v", json!({"numberOfReplicas": 2, "nodeSelector": ["1"], "replicaSoftAntiAffinity": true}));
-    c.says(V, "Scheduled", "NoPlace", "");
+    c.says(V, "Scheduled", "Unschedulable", "");
     second_disk(c, "n1");
     c.in_sync("11");
 }
@@ -68,7 +68,7 @@ fn a_node_needs_all_tags_of_the_selector(c: &mut Cluster) {
 
 fn a_disk_selector_waits_for_its_tag(c: &mut Cluster) {
     c.declare("v", json!({"numberOfReplicas": 1, "diskSelector": ["ssd"]}));
-    c.says(V, "Scheduled", "NoPlace", "ssd");
+    c.says(V, "Scheduled", "Unschedulable", "ssd");
     c.node("n2", json!({"disks": {"d": {"tags": ["ssd"]}}}));
     c.in_sync("2");
 }
@@ -95,7 +95,7 @@ fn the_emptiest_node_is_taken(c: &mut Cluster) {
 fn over_provisioning_is_by_the_setting(c: &mut Cluster) {
     c.make("w", "1", json!({"size": 60 * GIB}));
     c.declare("v", json!({"size": 60 * GIB, "numberOfReplicas": 1, "nodeSelector": ["1"]}));
-    c.says(V, "Scheduled", "NoPlace", "");
+    c.says(V, "Scheduled", "Unschedulable", "");
     c.set("storage-over-provisioning-percentage", "200");
     c.status("nodes/n1", json!({"diskStatus": {"d": {"storageScheduled": 120 * GIB}}}));
 }
@@ -103,7 +103,7 @@ fn over_provisioning_is_by_the_setting(c: &mut Cluster) {
 fn room_that_a_deleted_volume_leaves_is_used(c: &mut Cluster) {
     c.make("w", "1", json!({"size": 60 * GIB}));
     c.declare("v", json!({"size": 60 * GIB, "numberOfReplicas": 1, "nodeSelector": ["1"]}));
-    c.says(V, "Scheduled", "NoPlace", "");
+    c.says(V, "Scheduled", "Unschedulable", "");
     c.delete("volumes/w");
     c.in_sync("1");
 }
@@ -111,7 +111,7 @@ fn room_that_a_deleted_volume_leaves_is_used(c: &mut Cluster) {
 fn a_share_of_each_disk_stays_free(c: &mut Cluster) {
     fill(c, "n1", 10 * GIB);
     c.declare("v", json!({"numberOfReplicas": 4}));
-    c.says(V, "Scheduled", "NoPlace", "n1/d");
+    c.says(V, "Scheduled", "Unschedulable", "n1/d");
     c.set("storage-minimal-available-percentage", "5");
     c.in_sync("1234");
 }
@@ -119,7 +119,7 @@ fn a_share_of_each_disk_stays_free(c: &mut Cluster) {
 fn what_is_reserved_is_not_promised(c: &mut Cluster) {
     c.node("n1", json!({"disks": {"d": {"storageReserved": 100 * GIB}}}));
     c.declare("v", json!({"numberOfReplicas": 4}));
-    c.says(V, "Scheduled", "NoPlace", "n1/d");
+    c.says(V, "Scheduled", "Unschedulable", "n1/d");
 }
 
 fn best_effort_locality_brings_a_copy_to_the_engine(c: &mut Cluster) {
@@ -133,7 +133,7 @@ fn best_effort_locality_serves_without_room(c: &mut Cluster) {
     c.node("n1", json!({"allowScheduling": false}));
     c.make("v", "2", json!({"dataLocality": "best-effort"}));
     c.attach("v", "n1");
-    c.says(V, "Local", "NoPlace", "");
+    c.says(V, "Local", "Unschedulable", "");
 }
 
 fn strict_locality_lets_hosts_wait_for_the_copy(c: &mut Cluster) {
@@ -154,7 +154,7 @@ fn copies_move_apart_only_with_auto_balance(c: &mut Cluster) {
     assert_eq!(c.calls("add_replica"), 0);
     c.set("replica-auto-balance", "least-effort");
     c.data("14");
-    c.told(V, "Moving");
+    c.told(V, "MovingReplica");
 }
 
 fn best_effort_balance_relieves_a_full_disk(c: &mut Cluster) {
@@ -185,7 +185,7 @@ fn a_node_is_evicted_of_a_detached_volume(c: &mut Cluster) {
 fn an_eviction_without_a_place_keeps_the_copy(c: &mut Cluster) {
     c.serve("1234");
     c.node("n3", json!({"allowScheduling": false, "evictionRequested": true}));
-    c.says(V, "Scheduled", "NoPlace", "");
+    c.says(V, "Scheduled", "Unschedulable", "");
     c.in_sync("1234");
 }
 

@@ -19,14 +19,14 @@ fn a_snapshot_is_taken_when_the_record_names_it(c: &mut Cluster) {
     c.serve("12");
     let taken = c.snapshot("s");
     c.status(V, json!({"config": {"snapshots": {"version": 1, "last": taken["uuid"]}}}));
-    c.told(S, "Taken");
+    c.told(S, "Created");
 }
 
 fn a_snapshot_waits_for_its_volume_and_needs_no_attachment(c: &mut Cluster) {
     c.create(S, json!({"spec": {"volume": "v"}}));
     c.says(S, "Ready", "NoVolume", "");
     c.make("v", "1", json!({}));
-    c.says(S, "Ready", "Taken", "");
+    c.says(S, "Ready", "Created", "");
     c.stays(V, json!({"status": {"state": "detached", "maintenance": null}}));
 }
 
@@ -54,7 +54,7 @@ fn a_snapshot_goes_after_all_replicas_have_deleted_it(c: &mut Cluster) {
     c.lose("n2");
     c.delete(S);
     c.snapshots_on("2");
-    c.says(S, "DeletionBlocked", "RemovingCopies", "n2");
+    c.says(S, "DeletionBlocked", "RemovingReplicas", "n2");
     c.bring("n2");
     c.until(S, GONE);
     c.snapshots_on("");
@@ -67,7 +67,7 @@ fn snapshots_are_limited_by_count(c: &mut Cluster) {
     c.create(S, json!({"spec": {"volume": "v"}}));
     c.says(S, "Ready", "LimitReached", "snapshotMaxCount");
     c.delete("snapshots/a");
-    c.says(S, "Ready", "Taken", "");
+    c.says(S, "Ready", "Created", "");
 }
 
 fn snapshots_are_limited_by_size(c: &mut Cluster) {
@@ -85,7 +85,7 @@ fn a_replica_gets_the_snapshot_that_it_has_missed(c: &mut Cluster) {
     c.snapshot("s");
     c.bring("n2");
     c.snapshots_on("12");
-    c.says(S, "Complete", "OnAllCopies", "");
+    c.says(S, "Complete", "OnAllReplicas", "");
 }
 
 fn snapshots_move_with_an_only_copy(c: &mut Cluster) {
@@ -110,26 +110,26 @@ fn a_detached_volume_is_reverted(c: &mut Cluster) {
     let taken = c.snapshot("s");
     c.detach();
     c.edit(V, json!({"revert": {"id": "1", "snapshot": "s"}}));
-    c.status(V, json!({"state": "detached", "revert": {"phase": "reverted"}, "config": {"snapshots": {"headOf": taken["uuid"]}}}));
+    c.status(V, json!({"state": "detached", "revert": {"phase": "reverted"}, "config": {"snapshots": {"headParent": taken["uuid"]}}}));
 }
 
 fn a_volume_in_use_is_not_reverted(c: &mut Cluster) {
     c.serve("1");
     c.snapshot("s");
     c.edit(V, json!({"revert": {"id": "1", "snapshot": "s"}}));
-    c.status(V, json!({"revert": {"phase": "refused"}}));
+    c.status(V, json!({"revert": {"phase": "rejected"}}));
 }
 
 fn a_clone_lies_beside_its_snapshot_and_keeps_it(c: &mut Cluster) {
     c.serve("23");
     c.snapshot("s");
-    c.says(S, "Complete", "OnAllCopies", "");
+    c.says(S, "Complete", "OnAllReplicas", "");
     c.rest();
     c.declare("w", json!({"numberOfReplicas": 2, "source": {"snapshot": "s"}}));
     c.status("volumes/w", json!({"state": "detached"}));
     c.data("2233");
     c.delete(S);
-    c.says(S, "DeletionBlocked", "RemovingCopies", "`addax volume rm w`");
+    c.says(S, "DeletionBlocked", "RemovingReplicas", "`addax volume rm w`");
     c.delete("volumes/w");
     c.until(S, GONE);
 }
@@ -151,7 +151,7 @@ fn a_job_follows_its_schedule(c: &mut Cluster) {
 
 fn a_schedule_is_in_its_time_zone(c: &mut Cluster) {
     c.create(J, json!({"spec": {"task": "snapshot-cleanup", "schedule": "0 3 * * *", "timeZone": "Asia/Kolkata"}}));
-    wait(|| c.get(J)["status"]["nextAt"].to_string(), |next| next.contains("T21:30:00Z"));
+    wait(|| c.get(J)["status"]["nextScheduleTime"].to_string(), |next| next.contains("T21:30:00Z"));
 }
 
 fn a_schedule_that_cannot_be_read_says_so(c: &mut Cluster) {
@@ -162,7 +162,7 @@ fn a_schedule_that_cannot_be_read_says_so(c: &mut Cluster) {
 fn a_suspended_job_has_no_next_run(c: &mut Cluster) {
     c.create(J, json!({"spec": {"task": "snapshot-cleanup", "schedule": "* * * * * *", "suspend": true}}));
     c.says(J, "Scheduled", "Suspended", "");
-    c.stays(J, json!({"status": {"nextAt": null, "run": null}}));
+    c.stays(J, json!({"status": {"nextScheduleTime": null, "run": null}}));
 }
 
 fn a_job_keeps_so_many_of_its_own_snapshots(c: &mut Cluster) {

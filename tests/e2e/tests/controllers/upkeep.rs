@@ -24,7 +24,7 @@ fn delete_orphans(c: &Cluster) {
 }
 
 fn image(c: &Cluster) {
-    c.create(I, json!({"spec": {"program": "/opt/addax-engine", "sha256": "0".repeat(64)}}));
+    c.create(I, json!({"spec": {"binary": "/opt/addax-engine", "sha256": "0".repeat(64)}}));
 }
 
 fn a_deleted_setting_is_its_default_again(c: &mut Cluster) {
@@ -62,14 +62,14 @@ fn a_choice_by_hand_holds_until_the_config_map_changes(c: &mut Cluster) {
 
 fn a_bad_entry_of_the_config_map_is_told(c: &mut Cluster) {
     c.create(MAP, json!({"data": {"snapshot-max-count": "many"}}));
-    c.told(COUNT, "BadConfigMap");
+    c.told(COUNT, "InvalidConfigMap");
     c.status(COUNT, json!({"value": "250"}));
 }
 
 fn an_orphan_without_a_record_goes_only_by_hand(c: &mut Cluster) {
     delete_orphans(c);
     leave_data(c);
-    c.says(O, "Kept", "NoRecord", "");
+    c.says(O, "Retained", "NoMembershipRecord", "");
     c.edit(O, json!({"deleteData": true}));
     c.until(O, GONE);
     c.data("");
@@ -79,16 +79,16 @@ fn deleting_an_orphan_deletes_no_data(c: &mut Cluster) {
     leave_data(c);
     c.until(O, json!({"spec": {"nodeID": "n4", "volumeName": "v"}}));
     c.delete(O);
-    c.says(O, "Kept", "NoRecord", "");
+    c.says(O, "Retained", "NoMembershipRecord", "");
     c.data("4");
 }
 
 fn an_orphan_of_a_complete_volume_goes_by_the_setting_after_its_grace(c: &mut Cluster) {
     c.make("v", "1", json!({}));
     leave_data(c);
-    c.says(O, "Kept", "NotAsked", "");
+    c.says(O, "Retained", "NotRequested", "");
     c.set("orphan-auto-deletion", "true");
-    c.says(O, "Kept", "Grace", "");
+    c.says(O, "Retained", "GracePeriod", "");
     delete_orphans(c);
     c.data("1");
 }
@@ -99,7 +99,7 @@ fn an_orphan_stays_while_its_volume_lacks_copies(c: &mut Cluster) {
     c.edit(V, json!({"numberOfReplicas": 2}));
     c.rest();
     leave_data(c);
-    c.says(O, "Kept", "VolumeDegraded", "");
+    c.says(O, "Retained", "VolumeDegraded", "");
 }
 
 fn an_orphan_that_knows_as_much_as_the_record_stays(c: &mut Cluster) {
@@ -107,7 +107,7 @@ fn an_orphan_that_knows_as_much_as_the_record_stays(c: &mut Cluster) {
     c.make("v", "1", json!({}));
     c.refuse("delete_replica", Code::FailedPrecondition);
     leave_data(c);
-    c.says(O, "Kept", "AgentRefused", "refused");
+    c.says(O, "Retained", "AgentRejected", "refused");
 }
 
 fn a_replica_object_that_the_record_names_is_recreated_from_its_disk(c: &mut Cluster) {
@@ -131,7 +131,7 @@ fn an_image_comes_to_every_node_and_goes_from_there(c: &mut Cluster) {
 fn an_image_that_nodes_refuse_says_why(c: &mut Cluster) {
     c.refuse("put_image", Code::FailedPrecondition);
     image(c);
-    c.says(I, "Deployed", "Refused", "put_image is refused");
+    c.says(I, "Deployed", "Rejected", "put_image is refused");
     c.refuse_nothing();
     c.says(I, "Deployed", "Deployed", "");
 }
@@ -185,14 +185,14 @@ fn isolation_by_the_setting_holds_from_the_next_attachment_on(c: &mut Cluster) {
     c.says(V, "EngineCurrent", "NextAttachment", "");
     c.status("settings/engine-isolation", json!({"applied": false}));
     c.attach("v", "n2");
-    assert!(c.fleet.look("n2", |machine| machine.engines["v"].program.is_some()));
+    assert!(c.fleet.look("n2", |machine| machine.engines["v"].image_state.is_some()));
 }
 
 fn the_isolation_of_a_volume_comes_before_the_setting(c: &mut Cluster) {
     c.set("engine-isolation", "volume");
     c.make("v", "1", json!({"isolation": "node"}));
     c.attach("v", "n1");
-    assert!(c.fleet.look("n1", |machine| machine.engines["v"].program.is_none()));
+    assert!(c.fleet.look("n1", |machine| machine.engines["v"].image_state.is_none()));
 }
 
 fn an_isolated_volume_changes_its_image_while_attached(c: &mut Cluster) {

@@ -220,7 +220,7 @@ fn a_detached_volume_grows(c: &mut Cluster) {
 fn a_size_without_room_can_be_taken_back(c: &mut Cluster) {
     c.serve("1");
     c.edit(V, json!({"size": 200 * GIB}));
-    c.says(V, "Expanded", "NoRoom", "n1/d");
+    c.says(V, "Expanded", "InsufficientSpace", "n1/d");
     c.edit(V, json!({"size": 2 * GIB}));
     c.status(V, json!({"config": {"size": 2 * GIB}}));
 }
@@ -242,9 +242,9 @@ fn copies_are_compared_on_request(c: &mut Cluster) {
 
 fn damage_that_cannot_be_repaired_is_shown(c: &mut Cluster) {
     c.serve("12");
-    c.fleet.change("n1", |machine| (machine.integrity.lost, machine.integrity.damaged) = (4096, true));
+    c.fleet.change("n1", |machine| (machine.integrity.lost, machine.integrity.corrupted) = (4096, true));
     c.edit(V, json!({"verify": {"id": "1"}}));
-    c.says(V, "Intact", "Damaged", "");
+    c.says(V, "Intact", "Corrupted", "");
 }
 
 fn a_trim_is_done_once_and_tells_its_bytes(c: &mut Cluster) {
@@ -262,15 +262,17 @@ fn a_detached_volume_is_not_trimmed(c: &mut Cluster) {
 }
 
 /// What the engine of n1 was given.
-fn terms(c: &Cluster) -> pb::Terms {
-    c.fleet.change("n1", |machine| machine.engines.get("v").and_then(|engine| engine.terms.clone()).unwrap_or_default())
+fn access_policy(c: &Cluster) -> pb::AccessPolicy {
+    c.fleet.change("n1", |machine| {
+        machine.engines.get("v").and_then(|engine| engine.access_policy.clone()).unwrap_or_default()
+    })
 }
 
 fn the_keys_of_a_host_follow_its_secret(c: &mut Cluster) {
     const HOST: &str = "nqn.2014-08.org.example:keyed";
     let given = |has_version: bool, key: &str| {
         wait(
-            || terms(c).secrets,
+            || access_policy(c).secrets,
             |all| {
                 all.iter()
                     .any(|one| one.version.is_empty() != has_version && one.keys.clone().unwrap_or_default().psk == key)
@@ -289,19 +291,19 @@ fn the_keys_of_a_host_follow_its_secret(c: &mut Cluster) {
     c.patch("secrets/keys", json!({"stringData": {"psk": "second"}}));
     given(true, "second");
     c.rest();
-    assert!(terms(c).secrets.len() == 1 && !c.get(E).to_string().contains("second"));
+    assert!(access_policy(c).secrets.len() == 1 && !c.get(E).to_string().contains("second"));
     c.delete("secrets/keys");
     given(false, "");
     c.edit(V, json!({"hostSecrets": null}));
-    wait(|| terms(c).secrets, Vec::is_empty);
+    wait(|| access_policy(c).secrets, Vec::is_empty);
 }
 
 fn limits_change_while_it_serves(c: &mut Cluster) {
     c.make("v", "1", json!({"qos": {"iops": 500}}));
     c.attach("v", "n1");
-    assert_eq!(terms(c).limits.unwrap().iops, 500);
+    assert_eq!(access_policy(c).limits.unwrap().iops, 500);
     c.edit(V, json!({"qos": {"iops": null, "readMibPerSecond": 3}}));
-    wait(|| terms(c).limits.unwrap(), |limits| (limits.iops, limits.read_mib_per_second) == (0, 3));
+    wait(|| access_policy(c).limits.unwrap(), |limits| (limits.iops, limits.read_mib_per_second) == (0, 3));
     c.rest();
 }
 
@@ -311,8 +313,8 @@ fn a_frontend_of_the_node_has_the_node_as_its_host(c: &mut Cluster) {
     c.status(E, json!({"allowedHosts": [addax_api::nqn::LOCAL_HOST]}));
     c.fleet.change("n1", |machine| machine.engines.get_mut("v").unwrap().path = "/dev/ublkb3".to_owned());
     c.status(V, json!({"endpoint": {"path": "/dev/ublkb3", "nqn": null}}));
-    c.fleet.change("n1", |machine| machine.engines.get_mut("v").unwrap().access_problem = "no way".to_owned());
-    c.says(V, "Accessible", "NotAsWanted", "no way");
+    c.fleet.change("n1", |machine| machine.engines.get_mut("v").unwrap().access_error = "no way".to_owned());
+    c.says(V, "Accessible", "AccessPolicyNotApplied", "no way");
 }
 
 scenarios![

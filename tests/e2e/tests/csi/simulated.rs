@@ -117,7 +117,7 @@ fn nodes_share_only_what_may_be_shared_and_freeze_for_groups() {
     assert_eq!(two.stage(&a).unwrap_err().code(), Code::FailedPrecondition);
     assert_eq!(of.delete("a").unwrap_err().code(), Code::FailedPrecondition);
     let secrets = json!({csi_host_nqn("node-1"): "addax-csi-node-1"});
-    assert_eq!(of.objects.get("engines/a-e")["spec"]["terms"]["hostSecrets"], secrets);
+    assert_eq!(of.objects.get("engines/a-e")["spec"]["accessPolicy"]["hostSecrets"], secrets);
 
     let group = of.group("both", &["a", "b"]).unwrap();
     assert!(group.ready_to_use && group.snapshots.len() == 2);

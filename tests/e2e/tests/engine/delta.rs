@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 const SIZE: u64 = 96 << 20;
 
 fn config(epoch: u64, number: u64, in_sync: &[&str]) -> Value {
-    json!({"lineage": "l", "epoch": epoch, "engine_instance": format!("e{epoch}"), "config_number": number,
+    json!({"lineage": "l", "epoch": epoch, "engine_incarnation": format!("e{epoch}"), "config_number": number,
         "in_sync": in_sync, "rebuilding": [], "min_in_sync": 1, "size": SIZE})
 }
 
@@ -52,7 +52,7 @@ impl Bench {
         (0..dirty).for_each(|region| inherited[usize::try_from(region / 8).unwrap()] |= 1 << (region % 8));
         let request = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c07", "volume": "v",
             "block_size": BLOCK, "size_bytes": SIZE, "config": config, "legs": legs,
-            "inherited": BASE64.encode(&inherited), "served_epoch": served});
+            "dirty_regions": BASE64.encode(&inherited), "served_epoch": served});
         self.engine.rpc("addax_mirror_create", request).unwrap();
     }
 
@@ -75,10 +75,10 @@ impl Bench {
             let answer = self.engine.rpc("addax_wait_events", wait).unwrap();
             for event in answer["events"].as_array().unwrap() {
                 self.seen = event["seq"].as_u64().unwrap();
-                if event["type"] == "swap" {
+                if event["type"] == "membership_update" {
                     assert_eq!(event["next"]["in_sync"], json!(in_sync), "{event:#}");
-                    let answer = json!({"name": "V", "swap": event["swap"], "outcome": "committed"});
-                    self.engine.rpc("addax_mirror_swap_answer", answer).unwrap();
+                    let answer = json!({"name": "V", "update": event["update"], "outcome": "committed"});
+                    self.engine.rpc("addax_mirror_complete_update", answer).unwrap();
                     return;
                 }
             }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 const SIZE: u64 = 8 << 20;
 
 fn config(in_sync: &[&str], rebuilding: &[&str]) -> Value {
-    json!({"lineage": "l", "epoch": 1, "engine_instance": "e", "config_number": 1, "in_sync": in_sync,
+    json!({"lineage": "l", "epoch": 1, "engine_incarnation": "e", "config_number": 1, "in_sync": in_sync,
         "rebuilding": rebuilding, "min_in_sync": 1, "size": SIZE})
 }
 
@@ -41,8 +41,8 @@ fn next(engine: &Engine, after: &mut u64, kind: &str) -> Value {
 }
 
 fn commit(engine: &Engine, swap: &Value) {
-    let answer = json!({"name": "V", "swap": swap["swap"], "outcome": "committed"});
-    engine.rpc("addax_mirror_swap_answer", answer).unwrap();
+    let answer = json!({"name": "V", "update": swap["update"], "outcome": "committed"});
+    engine.rpc("addax_mirror_complete_update", answer).unwrap();
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_rebuilt_replica_joins_by_a_swap_and_a_close_is_recorded() {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     open(&engine, &["a"], &["b"]);
     let mut seen = 0;
-    let join = next(&engine, &mut seen, "swap");
+    let join = next(&engine, &mut seen, "membership_update");
     assert_eq!(join["next"]["in_sync"], json!(["a", "b"]));
     assert_eq!(join["next"]["config_number"], json!(2));
     let waiting = &engine.rpc("addax_mirror_get", json!({"name": "V"})).unwrap()[0];
@@ -59,16 +59,16 @@ fn a_rebuilt_replica_joins_by_a_swap_and_a_close_is_recorded() {
 
     let add = json!({"name": "V", "replica": "c", "bdev_name": "Mc", "local": true});
     engine.rpc("addax_mirror_add_leg", add).unwrap();
-    let start = next(&engine, &mut seen, "swap");
+    let start = next(&engine, &mut seen, "membership_update");
     assert_eq!(start["next"]["rebuilding"], json!(["c"]));
     commit(&engine, &start);
-    let join = next(&engine, &mut seen, "swap");
+    let join = next(&engine, &mut seen, "membership_update");
     assert_eq!(join["next"]["in_sync"], json!(["a", "b", "c"]));
     commit(&engine, &join);
 
     std::thread::scope(|scope| {
         let closing = scope.spawn(|| engine.rpc("addax_mirror_close", json!({"name": "V"})));
-        let clean = next(&engine, &mut seen, "swap");
+        let clean = next(&engine, &mut seen, "membership_update");
         assert_eq!(clean["next"]["clean"], json!(true));
         commit(&engine, &clean);
         assert_eq!(closing.join().unwrap().unwrap(), json!(true));
@@ -129,7 +129,7 @@ fn bad_parameters_are_refused_and_leave_nothing() {
         ("legs", json!([{"replica": "a", "bdev_name": "M5"}]), "512"),
         ("legs", json!([{"replica": "b c", "bdev_name": "Ma"}]), "b c"),
         ("volume", json!(""), "volume"),
-        ("equalise_from", json!("z"), "equalise_from"),
+        ("resync_from", json!("z"), "resync_from"),
         ("colour", json!(1), "Invalid parameters"),
     ];
     for (field, value, expected) in cases {
@@ -159,13 +159,13 @@ fn legs_with_meta_areas_keep_bits_and_superblocks_that_can_be_read() {
     inherited[0] = 1;
     let good = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v", "block_size": 4096,
         "size_bytes": SIZE, "config": config(&["a", "b"], &[]), "legs": [leg("a"), leg("b")],
-        "inherited": BASE64.encode(&inherited)});
+        "dirty_regions": BASE64.encode(&inherited)});
     let small = json!({"replica": "a", "bdev_name": "Ma", "meta_bdev_name": "small"});
     let bad = [
         ("legs", json!([small, leg("b")]), "small"),
-        ("inherited", json!(""), "inherited"),
-        ("inherited", json!("%"), "base64"),
-        ("equalise_from", json!("a"), "equalise_from"),
+        ("dirty_regions", json!(""), "dirty_regions"),
+        ("dirty_regions", json!("%"), "base64"),
+        ("resync_from", json!("a"), "resync_from"),
     ];
     for (field, value, expected) in bad {
         let mut request = good.clone();
@@ -174,7 +174,7 @@ fn legs_with_meta_areas_keep_bits_and_superblocks_that_can_be_read() {
         assert!(error.contains(expected), "{field}: {error}");
     }
     let read = |name: &str, block: u64, blocks: u64| {
-        engine.rpc("addax_mirror_read_meta", json!({"bdev_name": name, "block": block, "blocks": blocks}))
+        engine.rpc("addax_mirror_read_metadata", json!({"bdev_name": name, "block": block, "blocks": blocks}))
     };
     let is_new = |data: Vec<u8>| data.len() == 2 * 4096 && data.iter().all(|byte| *byte == 0);
     let bytes = |answer: Value| BASE64.decode(answer["data"].as_str().unwrap()).unwrap();
@@ -199,7 +199,7 @@ fn legs_with_meta_areas_keep_bits_and_superblocks_that_can_be_read() {
     let mut seen = 0;
     std::thread::scope(|scope| {
         let closing = scope.spawn(|| engine.rpc("addax_mirror_close", json!({"name": "V"})));
-        commit(&engine, &next(&engine, &mut seen, "swap"));
+        commit(&engine, &next(&engine, &mut seen, "membership_update"));
         closing.join().unwrap().unwrap();
     });
     engine.rpc("addax_mirror_delete", json!({"name": "V"})).unwrap();
@@ -259,7 +259,7 @@ fn a_volume_grows_under_load_when_its_members_have_and_a_swap_records_it() {
     let load = Load::start(address, NQN, &mix).unwrap();
     std::thread::scope(|scope| {
         let growing = scope.spawn(|| engine.rpc("addax_mirror_expand", good));
-        let swap = next(&engine, &mut seen, "swap");
+        let swap = next(&engine, &mut seen, "membership_update");
         assert_eq!(swap["next"]["size"], json!(large));
         assert_eq!(blocks(), SIZE / 4096, "hosts see a size that is not recorded");
         commit(&engine, &swap);

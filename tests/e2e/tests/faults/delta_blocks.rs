@@ -141,14 +141,14 @@ impl Bench {
         self.epoch += 1;
         self.number += 1;
         self.seen = 0;
-        let config = json!({"lineage": "l", "epoch": self.epoch, "engine_instance": format!("e{}", self.epoch),
+        let config = json!({"lineage": "l", "epoch": self.epoch, "engine_incarnation": format!("e{}", self.epoch),
             "config_number": self.number, "in_sync": in_sync, "rebuilding": [], "min_in_sync": 1, "size": size()});
         let legs: Vec<Value> = in_sync.iter().map(leg).collect();
         // Nothing: those that may differ are not opened together.
         let inherited = vec![0u8; usize::try_from(size().div_ceil(REGION_BYTES).div_ceil(8)).unwrap()];
         let request = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c08", "volume": "v",
             "block_size": BLOCK, "size_bytes": size(), "config": config, "legs": legs,
-            "inherited": BASE64.encode(&inherited), "served_epoch": served});
+            "dirty_regions": BASE64.encode(&inherited), "served_epoch": served});
         self.a.engine.rpc("addax_mirror_create", request).unwrap();
         self.served = self.a.export("V");
     }
@@ -180,9 +180,9 @@ impl Bench {
             let answer = self.a.engine.rpc("addax_wait_events", wait).unwrap();
             for event in answer["events"].as_array().unwrap() {
                 self.seen = event["seq"].as_u64().unwrap();
-                if event["type"] == "swap" {
-                    let answer = json!({"name": "V", "swap": event["swap"], "outcome": "committed"});
-                    self.a.engine.rpc("addax_mirror_swap_answer", answer).unwrap();
+                if event["type"] == "membership_update" {
+                    let answer = json!({"name": "V", "update": event["update"], "outcome": "committed"});
+                    self.a.engine.rpc("addax_mirror_complete_update", answer).unwrap();
                     self.number = event["next"]["config_number"].as_u64().unwrap();
                 }
             }

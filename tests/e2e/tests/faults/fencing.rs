@@ -169,7 +169,7 @@ fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
     check();
     let end = cluster.volume("asleep").unwrap();
     assert_eq!(end["status"]["currentNodeID"], "node-2", "{end:#}");
-    assert_eq!(record(&end)["engineInstance"], record(&taken)["engineInstance"], "{end:#}");
+    assert_eq!(record(&end)["engineIncarnation"], record(&taken)["engineIncarnation"], "{end:#}");
     cluster.cli(&["volume", "detach", "asleep"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
     timeline.tell("read back, detached, and all copies are equal");

@@ -53,7 +53,7 @@ fn in_sync(volume: &Value) -> Vec<String> {
 }
 
 fn discarded(volume: &Value) -> Vec<String> {
-    let aside = volume["status"]["discarded"].as_array().cloned().unwrap_or_default();
+    let aside = volume["status"]["quarantined"].as_array().cloned().unwrap_or_default();
     aside.iter().map(|aside| aside["replica"].as_str().unwrap().to_owned()).collect()
 }
 
@@ -147,10 +147,10 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     check(&served, &new, "32M");
     let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     let events = kubectl.run(&["get", "events", "-n", "addax-system", "-o", "json"], "").unwrap();
-    assert!(events.contains("ForcedOpen") && events.contains("RecoveryRefused"), "{events}");
+    assert!(events.contains("ForcedOpen") && events.contains("RecoveryRejected"), "{events}");
     // Deleting the object purges nothing.
     kubectl.run(&["delete", "replicas.addax.io", &second, "-n", "addax-system", "--wait=false"], "").unwrap();
-    let purge = ["volume", "purge-discarded", "forced", "--replica"];
+    let purge = ["volume", "purge-quarantined", "forced", "--replica"];
     let member = refused(&cluster, &[&purge[..], &[&stale, "--yes-i-lose-data", "forced"]].concat());
     assert!(member.contains("set aside") && member.contains(&first), "{member}");
     cluster.cli(&[&purge[..], &[&first, "--yes-i-lose-data", "forced"]].concat()).unwrap();

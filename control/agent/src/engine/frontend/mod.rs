@@ -53,7 +53,7 @@ pub(super) use local::withdraw;
 pub(super) fn problems(plane: &Plane, wish: &EngineWish) -> Vec<String> {
     let refused = |(host, keys)| Some(format!("{}; refused is {host}", plane.check_can_demand(&keys).err()?));
     let mut problems: Vec<String> = wish.admitted_hosts().into_iter().filter_map(refused).collect();
-    let limits = &wish.terms.limits;
+    let limits = &wish.access_policy.limits;
     if !plane.is_own() && [limits.read_iops, limits.write_iops, limits.burst_seconds] != [0; 3] {
         problems.push(format!("the data plane ({}) keeps no readIops, writeIops and burstSeconds", plane.version));
     }
@@ -64,7 +64,7 @@ pub(super) fn problems(plane: &Plane, wish: &EngineWish) -> Vec<String> {
 }
 
 async fn limit(plane: &Plane, wish: &EngineWish) -> Result<(), AgentError> {
-    let (client, device, limits) = (&plane.client, mirror_name(&wish.volume), &wish.terms.limits);
+    let (client, device, limits) = (&plane.client, mirror_name(&wish.volume), &wish.access_policy.limits);
     match plane.is_own() {
         true => Ok(client.addax_set_qos(&device, limits).await?),
         false => Ok(client.bdev_set_qos_limit(&device, limits).await?),

@@ -19,7 +19,7 @@ use super::{CLOSE_DEADLINE, Command, Owner, Phase, REMOVE_DEADLINE};
 use crate::engine::{build, checkpoints, frontend};
 use crate::error::AgentError;
 use crate::rpc::MirrorState;
-use crate::state::{EngineWish, MemberWish, Terms};
+use crate::state::{AccessPolicy, EngineWish, MemberWish};
 
 impl Owner {
     pub(super) async fn apply(&mut self, command: Command) {
@@ -36,8 +36,8 @@ impl Owner {
                 let result = self.remove_replica(&replica).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
-            Command::SetHosts { hosts, terms, reply } => {
-                let result = self.set_hosts(hosts, terms).await;
+            Command::SetHosts { hosts, access_policy, reply } => {
+                let result = self.set_hosts(hosts, access_policy).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
             Command::SetReplicaCount { count, reply } => {
@@ -80,8 +80,8 @@ impl Owner {
             return Err(AgentError::Exists(text));
         }
         let EngineWish { instances, served, must_detach, own_port, .. } = self.wish.clone();
-        let terms = asked.terms.clone().after(&self.wish.terms);
-        let mut wish = EngineWish { instances, served, must_detach, own_port, terms, ..asked };
+        let access_policy = asked.access_policy.clone().after(&self.wish.access_policy);
+        let mut wish = EngineWish { instances, served, must_detach, own_port, access_policy, ..asked };
         if matches!(self.phase, Phase::Lost(_)) {
             // The volume has been elsewhere: who waits at the old frontend must not go on with what it remembers.
             let plane = self.context.plane.borrow().plane.clone();
@@ -100,7 +100,7 @@ impl Owner {
             }
         }
         let hosts_changed = wish.allowed_hosts != self.wish.allowed_hosts;
-        let terms_changed = wish.terms != self.wish.terms;
+        let terms_changed = wish.access_policy != self.wish.access_policy;
         self.keep(wish).await?;
         self.settle_replica_count().await;
         if terms_changed && !hosts_changed {
@@ -129,8 +129,12 @@ impl Owner {
         Ok(())
     }
 
-    async fn set_hosts(&mut self, hosts: Vec<String>, terms: Terms) -> Result<(), AgentError> {
-        let mut wish = EngineWish { allowed_hosts: hosts, terms: terms.after(&self.wish.terms), ..self.wish.clone() };
+    async fn set_hosts(&mut self, hosts: Vec<String>, access_policy: AccessPolicy) -> Result<(), AgentError> {
+        let mut wish = EngineWish {
+            allowed_hosts: hosts,
+            access_policy: access_policy.after(&self.wish.access_policy),
+            ..self.wish.clone()
+        };
         wish.forget_detached();
         self.keep(wish).await?;
         self.allow_hosts().await?;

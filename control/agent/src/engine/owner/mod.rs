@@ -53,7 +53,7 @@ use super::{EngineContext, Left, RevertRequest, Signals, Wishes};
 use crate::error::AgentError;
 use crate::replica::HeadWish;
 use crate::rpc::{Departure, MirrorConfig, MirrorIntegrity, MirrorLeg};
-use crate::state::{EngineWish, MemberWish, Terms};
+use crate::state::{AccessPolicy, EngineWish, MemberWish};
 use crate::supervise::process::ProcessId;
 use crate::supervise::{Plane, PlaneStatus};
 
@@ -77,7 +77,7 @@ pub(super) enum Command {
     Stop { reply: Reply<u64> },
     AddReplica { member: MemberWish, reply: Reply<pb::Engine> },
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
-    SetHosts { hosts: Vec<String>, terms: Terms, reply: Reply<pb::Engine> },
+    SetHosts { hosts: Vec<String>, access_policy: AccessPolicy, reply: Reply<pb::Engine> },
     SetReplicaCount { count: u32, reply: Reply<pb::Engine> },
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
@@ -112,7 +112,7 @@ struct Open {
     /// Data-plane instance of each replica at its last promote.
     planes: BTreeMap<String, String>,
     frozen: bool,
-    equalising: bool,
+    resyncing: bool,
     /// The mirror waits for hosts to detach.
     hosts_must_detach: bool,
     /// What the mirror knows of damage.
@@ -133,7 +133,7 @@ struct Open {
 impl Open {
     /// What a replica has to serve, by the record as the mirror has it: a mirror stops when that changes.
     fn head_wish(&self, replica: &str) -> HeadWish {
-        let (head, of) = (self.config.snapshots.head.clone(), self.config.snapshots.head_of.clone());
+        let (head, of) = (self.config.snapshots.head.clone(), self.config.snapshots.head_parent.clone());
         HeadWish { head, of, member: self.config.in_sync.iter().any(|name| name == replica) }
     }
 
@@ -154,7 +154,7 @@ pub(super) struct Owner {
     pause: Duration,
     in_vain: InVain,
     /// The last opening found a replica that knows more than the record (rule 21).
-    record_old: bool,
+    stale_record: bool,
     /// The latest rollback that an opening or a mirror has found on each replica (rule 24).
     rollbacks: BTreeMap<String, Rollback>,
     /// The record of the last mirror that ended by itself, with checkpoints that the arbiter may lack.
@@ -201,7 +201,7 @@ impl Owner {
             phase,
             pause: PAUSE_MIN,
             in_vain: InVain::default(),
-            record_old: false,
+            stale_record: false,
             rollbacks: BTreeMap::new(),
             previous: None,
             served_by: None,

@@ -176,7 +176,7 @@ impl Owner {
 
     async fn is_record_ours(&self) -> Result<bool, RecordError> {
         let record = self.context.arbiter.read(&self.wish.volume).await?;
-        Ok(self.wish.instances.iter().any(|instance| instance == record.engine_instance.as_str()))
+        Ok(self.wish.instances.iter().any(|instance| instance == record.engine_incarnation.as_str()))
     }
 
     /// Takes over a mirror that runs already, made by an earlier life of this agent.
@@ -187,7 +187,7 @@ impl Owner {
         let identity = Identity {
             volume: self.wish.volume.clone(),
             epoch: config.epoch.0,
-            instance: config.engine_instance.as_str().to_owned(),
+            instance: config.engine_incarnation.as_str().to_owned(),
             lineage: config.lineage.as_str().to_owned(),
             keys: self.wish.leg_keys.clone(),
         };
@@ -206,12 +206,12 @@ impl Owner {
             self.asked = false;
             self.rollbacks.extend(opening.progress.borrow().rollbacks.clone());
         }
-        self.record_old = matches!(&result, Err(OpenFailure::Rule(OpenError::RecordOld { .. })));
+        self.stale_record = matches!(&result, Err(OpenFailure::Rule(OpenError::StaleRecord { .. })));
         match result {
             Ok(opened) => self.hold(opened).await,
             Err(OpenFailure::Rule(OpenError::Superseded)) => {
                 // Engines raise the record before they promote. If it is ours still, a replica has outrun it: it is old.
-                self.record_old = self.is_record_ours().await.unwrap_or(false);
+                self.stale_record = self.is_record_ours().await.unwrap_or(false);
                 self.phase = Phase::Lost(OpenError::Superseded.to_string());
             }
             Err(failure) => {
@@ -266,7 +266,7 @@ impl Owner {
             legs: Vec::new(),
             planes: opened.planes,
             frozen: false,
-            equalising: false,
+            resyncing: false,
             hosts_must_detach: opened.hosts_must_detach,
             integrity: None,
             replica_count,

@@ -53,7 +53,7 @@ impl Owner {
         let Phase::Open(open) = &mut self.phase else { return };
         open.config = mirror.config;
         open.legs = mirror.legs;
-        (open.frozen, open.equalising) = (mirror.frozen, mirror.equalising);
+        (open.frozen, open.resyncing) = (mirror.frozen, mirror.resyncing);
         open.hosts_must_detach = mirror.hosts_must_detach;
         open.integrity = mirror.integrity;
         (open.replica_count, open.departures) = (mirror.replica_count, mirror.departures);
@@ -187,12 +187,12 @@ impl Owner {
     async fn revive(&mut self, member: &MemberWish) {
         let Phase::Open(open) = &mut self.phase else { return };
         let Ok(Some(found)) = self.context.peers.replica(member).await else { return };
-        if found.promoted_epoch > open.identity.epoch {
+        if found.activated_epoch > open.identity.epoch {
             return self.check_superseded().await;
         }
         let running = found.state() == pb::State::Running;
-        let stock = build::is_stock(&found.data_plane_instance);
-        let same = open.planes.get(&member.replica) == Some(&found.data_plane_instance);
+        let stock = build::is_stock(&found.data_plane_incarnation);
+        let same = open.planes.get(&member.replica) == Some(&found.data_plane_incarnation);
         if !running || (same && !stock) {
             return;
         }
@@ -202,10 +202,10 @@ impl Owner {
             return;
         }
         let head = Some(open.head_wish(&member.replica));
-        let promotion = Promotion { expected: Some(found.instance), head, ..open.identity.promotion() };
+        let promotion = Promotion { expected: Some(found.boot_id), head, ..open.identity.promotion() };
         match self.context.peers.promote(member, promotion).await {
             Ok(promoted) => {
-                open.planes.insert(member.replica.clone(), promoted.data_plane_instance);
+                open.planes.insert(member.replica.clone(), promoted.data_plane_incarnation);
             }
             Err(error) => {
                 tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot promote again");
@@ -252,14 +252,14 @@ impl Owner {
         })?;
         let client = &open.plane.client;
         let power = power_instance(&promoted);
-        let instance = promoted.data_plane_instance;
+        let instance = promoted.data_plane_incarnation;
         let has_meta = build::attach(&open.plane, &open.identity, member, &instance, &self.context.peers).await?;
         let leg = LegParams {
             replica: member.replica.clone(),
             bdev_name: build::leg_bdev(&open.identity, &member.replica),
             meta_bdev_name: has_meta.then(|| build::meta_bdev(&open.identity, &member.replica)),
             local: self.context.peers.is_local(&member.replica),
-            instance: power,
+            boot_id: power,
             changed: false,
             rolled_back: false,
         };

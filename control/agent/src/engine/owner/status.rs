@@ -51,7 +51,7 @@ impl Owner {
             Phase::Open(open) => match &open.unexported {
                 None if open.frozen => (pb::State::Running, FROZEN.to_owned()),
                 None if !self.wish.must_detach.is_empty() => (pb::State::Running, must_detach(&self.wish)),
-                None if open.equalising => (pb::State::Running, EQUALISING.to_owned()),
+                None if open.resyncing => (pb::State::Running, EQUALISING.to_owned()),
                 None => (pb::State::Running, String::new()),
                 Some(reason) => (pb::State::Starting, reason.clone()),
             },
@@ -72,11 +72,11 @@ impl Owner {
             message,
             address: Some(address),
             epoch: self.epoch(),
-            engine_instance: open.map(|open| open.identity.instance.clone()).unwrap_or_default(),
+            engine_incarnation: open.map(|open| open.identity.instance.clone()).unwrap_or_default(),
             replicas: open.map(|open| self.describe_replicas(open)).unwrap_or_default(),
             allowed_hosts: self.wish.allowed_hosts.clone(),
-            terms: Some(self.wish.terms.describe()),
-            access_problem: self.access_problem(),
+            access_policy: Some(self.wish.access_policy.describe()),
+            access_error: self.access_error(),
             path: open.map(|open| open.path.clone()).unwrap_or_default(),
             config_number: open.map_or(0, |open| open.config.config_number),
             best_effort: open.is_some_and(|open| open.device.is_best_effort()),
@@ -86,27 +86,27 @@ impl Owner {
                 if open.legs.is_empty() {
                     return open.planes.iter().any(|(replica, plane)| is_in_sync(replica) && build::is_stock(plane));
                 }
-                open.legs.iter().any(|leg| is_in_sync(&leg.replica) && mirror_core::ignores_flushes(&leg.instance))
+                open.legs.iter().any(|leg| is_in_sync(&leg.replica) && mirror_core::ignores_flushes(&leg.boot_id))
             }),
-            record_old: self.record_old,
+            stale_record: self.stale_record,
             rollbacks: self
                 .rollbacks
                 .iter()
                 .map(|(replica, found)| (replica.clone(), describe_rollback(*found)))
                 .collect(),
             replica_count: Some(self.wish.replica_count),
-            program: self.wish.own_port.map(|_| {
+            image_state: self.wish.own_port.map(|_| {
                 let told = self.context.plane.borrow().program.clone().unwrap_or_default();
-                let error = if told.wanted == self.wish.image { told.error } else { String::new() };
-                pb::Program { wanted: self.wish.image.clone(), error, ..told }
+                let error = if told.desired == self.wish.image { told.error } else { String::new() };
+                pb::ImageState { desired: self.wish.image.clone(), error, ..told }
             }),
             trim: self.signals.lock().trim.clone(),
             integrity: open.and_then(|open| open.integrity.as_ref()).map(describe_integrity),
         }
     }
 
-    fn access_problem(&self) -> String {
-        let mut problems: Vec<String> = self.wish.terms.problems().collect();
+    fn access_error(&self) -> String {
+        let mut problems: Vec<String> = self.wish.access_policy.problems().collect();
         if let Phase::Open(open) = &self.phase {
             problems.extend(frontend::problems(&open.plane, &self.wish));
             problems.extend(open.unexported.clone().filter(|_| self.wish.frontend.is_local() && !open.closing));
@@ -134,12 +134,12 @@ fn must_detach(wish: &EngineWish) -> String {
 
 fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {
     let outcome = |place: &MirrorPlace| match place.outcome.as_str() {
-        "repaired" => pb::DamageOutcome::Repaired,
-        "lost" => pb::DamageOutcome::Lost,
-        "undecided" => pb::DamageOutcome::Undecided,
-        _ => pb::DamageOutcome::Unspecified,
+        "repaired" => pb::CorruptionOutcome::Repaired,
+        "lost" => pb::CorruptionOutcome::Lost,
+        "undecided" => pb::CorruptionOutcome::Undecided,
+        _ => pb::CorruptionOutcome::Unspecified,
     };
-    let place = |place: &MirrorPlace| pb::Damage {
+    let place = |place: &MirrorPlace| pb::Corruption {
         replica: place.replica.clone(),
         offset: place.offset,
         length: place.length,
@@ -148,14 +148,14 @@ fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {
     pb::Integrity {
         checksums: found.checksums,
         without_checksums: found.without_checksums.clone(),
-        pass: found.scrub.clone(),
-        is_over: found.is_over,
+        scrub_id: found.scrub.clone(),
+        finished: found.finished,
         position: found.position,
         repaired: found.pass.repaired_bytes,
         lost: found.pass.lost_bytes,
         undecided: found.pass.undecided_bytes,
-        damaged: found.damaged,
-        damage: found.places.iter().map(place).collect(),
+        corrupted: found.corrupted,
+        corruptions: found.corruptions.iter().map(place).collect(),
     }
 }
 

@@ -33,7 +33,7 @@ async fn reservations_hold_only_once_they_are_kept_and_an_engine_of_before_keeps
     let cluster = cluster(1).await;
     let node = &cluster.nodes[0];
     node.services.engines.start(pb::StartEngineRequest { reservations: true, ..cluster.request() }).await.unwrap();
-    let instance = node.running().await.engine_instance;
+    let instance = node.running().await.engine_incarnation;
     cluster.arbiter.set_away(true);
     {
         let mut state = node.plane.state.lock().unwrap();

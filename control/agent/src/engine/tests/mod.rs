@@ -130,8 +130,8 @@ impl Node {
         self.services.replicas.start(request).await.unwrap();
     }
 
-    fn member(&self, replica: &str) -> pb::Member {
-        pb::Member {
+    fn member(&self, replica: &str) -> pb::ReplicaEndpoint {
+        pb::ReplicaEndpoint {
             replica: replica.to_owned(),
             agent: self.agent.clone(),
             address: Some(pb::Address {
@@ -228,7 +228,7 @@ fn record(in_sync: &[&str]) -> mirror_core::Config {
     let record = VolumeConfig {
         lineage: "l".to_owned(),
         epoch: 0,
-        engine_instance: String::new(),
+        engine_incarnation: String::new(),
         config_number: 1,
         in_sync: in_sync.iter().map(|name| (*name).to_owned()).collect(),
         rebuilding: Vec::new(),
@@ -294,7 +294,7 @@ fn in_sync(arbiter: &MemoryArbiter) -> Vec<String> {
 }
 
 fn allow(allowed_hosts: Vec<String>) -> pb::SetAllowedHostsRequest {
-    pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts, terms: None }
+    pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts, access_policy: None }
 }
 
 #[tokio::test]
@@ -307,7 +307,7 @@ async fn a_volume_opens_with_all_members_promoted_and_is_closed_cleanly() {
     assert_eq!((record.epoch.0, record.in_sync.len(), record.clean), (1, 3, false));
     for (node, name) in cluster.nodes.iter().zip(NAMES) {
         let replica = node.services.hub.replica(name).unwrap();
-        assert_eq!((replica.promoted_epoch, &replica.promoted_instance), (1, &engine.engine_instance));
+        assert_eq!((replica.activated_epoch, &replica.activated_incarnation), (1, &engine.engine_incarnation));
     }
     {
         let state = cluster.nodes[0].plane.state.lock().unwrap();
@@ -411,13 +411,13 @@ async fn a_restarted_data_plane_reopens_by_itself_with_a_new_epoch() {
     let first = cluster.open(0).await;
     cluster.nodes[0].restart_plane().await;
     let second = cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
-    assert_ne!(first.engine_instance, second.engine_instance);
+    assert_ne!(first.engine_incarnation, second.engine_incarnation);
     // Unclean: all stay members. Their meta areas hold nothing of the last engine, so every region may differ.
     let record = cluster.arbiter.get("v").unwrap();
     assert_eq!((record.in_sync.len(), record.rebuilding.len()), (3, 0));
     let created = cluster.nodes[0].created();
     let regions = RegionBits::full(u32::try_from(SIZE.div_ceil(1 << 20)).unwrap());
-    assert_eq!(created["inherited"], json!(BASE64.encode(regions.to_bytes())));
+    assert_eq!(created["dirty_regions"], json!(BASE64.encode(regions.to_bytes())));
     assert_eq!(created["legs"][1]["meta_bdev_name"], json!("m.v.v-r-1.2n2"));
     let controllers: Vec<String> = cluster.nodes[0].plane.state.lock().unwrap().controllers.keys().cloned().collect();
     assert_eq!(controllers, ["m.v.v-r-0.2", "m.v.v-r-1.2", "m.v.v-r-2.2"]);
@@ -431,7 +431,7 @@ async fn members_without_a_meta_area_are_copied_from_one_that_has_one() {
         state.subsystems.values_mut().for_each(|subsystem| subsystem.namespaces.retain(|ns| ns["nsid"] == 1));
     }
     cluster.open(0).await;
-    assert!(cluster.nodes[0].created().get("inherited").is_none(), "there was nothing to keep bits in");
+    assert!(cluster.nodes[0].created().get("dirty_regions").is_none(), "there was nothing to keep bits in");
     // The new data plane exports what the record says: the local replica with its meta area.
     cluster.nodes[0].restart_plane().await;
     cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
@@ -448,7 +448,7 @@ const HOST: &str = "nqn.2014-08.org.example:host-1";
 async fn rule_01_a_replica_whose_machine_lost_power_is_copied_from_one_that_did_not() {
     let mut cluster = cluster(2).await;
     cluster.open(0).await;
-    assert_eq!(cluster.nodes[0].created()["legs"][1]["instance"], "b1");
+    assert_eq!(cluster.nodes[0].created()["legs"][1]["boot_id"], "b1");
     let arbiter = cluster.arbiter.clone();
     cluster.nodes[0].kill_plane();
     cluster.nodes[1].lose_power();
@@ -516,13 +516,13 @@ async fn rule_01_hosts_of_a_volume_that_writes_through_are_served_after_all_mach
 async fn rule_01_a_superblock_that_could_not_be_read_at_first_is_read_over_a_new_promote() {
     let mut cluster = cluster(1).await;
     cluster.open(0).await;
-    cluster.nodes[0].restart_plane_failing(&["addax_mirror_read_meta"]).await;
+    cluster.nodes[0].restart_plane_failing(&["addax_mirror_read_metadata"]).await;
     cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
     assert_eq!(cluster.nodes[0].created()["hosts_must_detach"], json!(false), "it lost nothing");
     assert_eq!(cluster.nodes[0].admitted(), [HOST]);
     let state = cluster.nodes[0].plane.state.lock().unwrap();
     let calls = |wanted: &str| state.calls.iter().filter(|(method, _)| method == wanted).count();
-    assert_eq!((calls("addax_mirror_read_meta"), calls("bdev_nvme_attach_controller")), (2, 2));
+    assert_eq!((calls("addax_mirror_read_metadata"), calls("bdev_nvme_attach_controller")), (2, 2));
 }
 
 /// Rule 1: what a member that comes back may have lost is known to the mirror before it can come back.
@@ -536,7 +536,7 @@ async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_a
         let mut state = cluster.nodes[0].plane.state.lock().unwrap();
         let legs = &mut state.mirrors.get_mut("v.v").unwrap().legs;
         legs.iter_mut().find(|leg| leg["replica"] == "v-r-1").unwrap()["state"] = json!("lost");
-        state.failing.insert("addax_mirror_set_instance".to_owned(), (-5, "not now".to_owned()));
+        state.failing.insert("addax_mirror_set_boot_id".to_owned(), (-5, "not now".to_owned()));
         state.event(json!({"type": "leg", "name": "v.v", "replica": "v-r-1", "state": "lost"}));
     }
     cluster.nodes[0].plane.changed.notify_waiters();
@@ -551,8 +551,8 @@ async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_a
     let connects = |state: &crate::testing::data_plane::FakeState| !state.called("reset_controller").is_empty();
     cluster.nodes[0].plane.wait_until("connected at once", connects).await;
     let state = cluster.nodes[0].plane.state.lock().unwrap();
-    let told = state.calls.iter().rev().find(|(method, _)| method == "addax_mirror_set_instance").unwrap();
-    assert_eq!(told.1, json!({"name": "v.v", "replica": "v-r-1", "instance": "b2"}));
+    let told = state.calls.iter().rev().find(|(method, _)| method == "addax_mirror_set_boot_id").unwrap();
+    assert_eq!(told.1, json!({"name": "v.v", "replica": "v-r-1", "boot_id": "b2"}));
 }
 
 /// Rule 15: an opener that died after its epoch was raised leaves an engine behind that can rebuild nothing any more.
@@ -562,7 +562,7 @@ async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_
     cluster.open(0).await;
     let mut record = cluster.arbiter.get("v").unwrap();
     record.epoch = mirror_core::Epoch(2);
-    record.engine_instance = mirror_core::EngineInstance::new("dead-opener").unwrap();
+    record.engine_incarnation = mirror_core::EngineIncarnation::new("dead-opener").unwrap();
     cluster.arbiter.put("v", record);
     let promotion = crate::replica::Promotion {
         volume: "v".to_owned(),
@@ -603,7 +603,7 @@ async fn rule_01_a_promote_that_expects_another_instance_changes_nothing() {
     assert!(matches!(refused, Err(AgentError::Unavailable(_))), "{refused:?}");
     assert!(replicas.list()[0].fresh);
     let promoted = replicas.promote(NAMES[0], promotion("b1")).await.unwrap();
-    assert_eq!((promoted.promoted_epoch, promoted.volatile, promoted.instance.as_str()), (1, true, "b1"));
+    assert_eq!((promoted.activated_epoch, promoted.volatile, promoted.boot_id.as_str()), (1, true, "b1"));
 }
 
 /// Whether an engine that opens says that it waits for an older engine's lease, or has begun to serve.
@@ -697,7 +697,7 @@ async fn a_new_agent_adopts_the_mirror_that_runs() {
     let arbiter = cluster.arbiter.clone();
     cluster.nodes[0].restart_agent(&arbiter).await;
     let adopted = cluster.nodes[0].running().await;
-    assert_eq!((adopted.epoch, adopted.engine_instance), (engine.epoch, engine.engine_instance));
+    assert_eq!((adopted.epoch, adopted.engine_incarnation), (engine.epoch, engine.engine_incarnation));
     assert_eq!(cluster.nodes[0].plane.state.lock().unwrap().called("mirror_create").len(), 1);
     // And serves its swaps.
     cluster.nodes[0].plane.ask_swap("v.v", |next| {
@@ -775,7 +775,7 @@ async fn replicas_are_added_and_removed_and_let_go() {
     engines.add_replica("v", member.clone()).await.unwrap();
     engines.add_replica("v", member).await.unwrap();
     assert_eq!(cluster.nodes[0].plane.state.lock().unwrap().called("add_leg").len(), 1);
-    assert_eq!(cluster.nodes[2].services.hub.replica(NAMES[2]).unwrap().promoted_epoch, 1);
+    assert_eq!(cluster.nodes[2].services.hub.replica(NAMES[2]).unwrap().activated_epoch, 1);
     assert!(cluster.nodes[0].plane.state.lock().unwrap().controllers.contains_key("m.v.v-r-2.1"));
     let engine = engines.remove_replica("v", NAMES[2]).await.unwrap();
     assert!(!modes(&engine).iter().any(|(replica, _)| *replica == NAMES[2]));

@@ -1,7 +1,7 @@
 //! Recovery over fake data planes: what is asked of whom, in which order, and what is refused.
 use addax_api::recovery::RecoveryOutcome;
 use mirror_core::format::{ReplicaState, Superblock};
-use mirror_core::{Config, ConfigNumber, EngineInstance, Epoch, Lineage, ReplicaId, VolumeId};
+use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId, VolumeId};
 
 use super::*;
 use crate::arbiter::Arbiter;
@@ -18,7 +18,7 @@ fn superblock(replica: &str, number: u64, in_sync: &[&str], state: ReplicaState)
         record: Config {
             lineage: Lineage::new("l").unwrap(),
             epoch: Epoch(1),
-            engine_instance: EngineInstance::new("e").unwrap(),
+            engine_incarnation: EngineIncarnation::new("e").unwrap(),
             config_number: ConfigNumber(number),
             in_sync: ids(in_sync),
             rebuilding: std::collections::BTreeSet::new(),
@@ -75,7 +75,7 @@ impl Cluster {
     }
 
     fn promoted(&self, node: usize) -> u64 {
-        self.nodes[node].services.hub.replica(NAMES[node]).unwrap().promoted_epoch
+        self.nodes[node].services.hub.replica(NAMES[node]).unwrap().activated_epoch
     }
 }
 
@@ -103,7 +103,7 @@ async fn a_stale_replica_is_fenced_and_becomes_the_volume_and_the_lost_ones_are_
     );
     assert_eq!(account.from.as_ref().unwrap().in_sync, ["v-r-0", "v-r-1"]);
     assert_eq!(account.to.as_ref().unwrap().in_sync, ["v-r-2"]);
-    let aside: Vec<&str> = history.discarded.iter().map(|aside| aside.replica.as_str()).collect();
+    let aside: Vec<&str> = history.quarantined.iter().map(|aside| aside.replica.as_str()).collect();
     assert_eq!(aside, ["v-r-0", "v-r-1"]);
     assert!(cluster.nodes[2].plane.state.lock().unwrap().controllers.is_empty(), "a connection is left");
     // Once is enough.
@@ -209,7 +209,7 @@ async fn a_replica_that_is_away_is_waited_for_or_named_as_lost() {
     let lost = pb::RecoverVolumeRequest { lost: vec!["v-r-1".to_owned()], id: "r2".to_owned(), ..request };
     cluster.ask(0, lost).await.unwrap();
     assert_eq!(in_sync(&cluster.arbiter), ["v-r-0"]);
-    assert_eq!(cluster.arbiter.read_history("v").await.unwrap().discarded[0].replica, "v-r-1");
+    assert_eq!(cluster.arbiter.read_history("v").await.unwrap().quarantined[0].replica, "v-r-1");
 }
 
 #[tokio::test]
@@ -258,7 +258,7 @@ async fn copies_without_superblocks_keep_their_record_when_an_operator_does_with
         (&before.lineage, &before.in_sync, before.config_number)
     );
     assert!(!kept.clean, "nobody has said that they were closed in order");
-    assert!(cluster.arbiter.read_history("v").await.unwrap().discarded.is_empty(), "members are not set aside");
+    assert!(cluster.arbiter.read_history("v").await.unwrap().quarantined.is_empty(), "members are not set aside");
 }
 
 #[tokio::test]
@@ -291,5 +291,5 @@ async fn a_replica_that_has_outrun_the_record_shows_that_the_record_is_old() {
     cluster.arbiter.put("v", old);
     cluster.nodes[0].services.engines.start(cluster.request()).await.unwrap();
     let engine = cluster.nodes[0].wait_engine("refused", |engine| engine.state() == pb::State::Error).await;
-    assert!(engine.record_old, "{engine:#?}");
+    assert!(engine.stale_record, "{engine:#?}");
 }

@@ -49,7 +49,7 @@ async fn a_replica_begins_as_the_snapshot_of_another_one_once_and_is_one_like_an
         assert!(matches!(refused, AgentError::Exists(_)), "{refused:?}");
     }
     let promoted = Promotion { volume: "c".to_owned(), ..promotion(1, "e1") };
-    assert_eq!(node.replicas.promote("c-r-1", promoted).await.unwrap().promoted_epoch, 1);
+    assert_eq!(node.replicas.promote("c-r-1", promoted).await.unwrap().activated_epoch, 1);
     node.replicas.delete("c-r-1", "d").await.unwrap();
     assert!(node.lvols().contains(&of) && !node.lvols().iter().any(|name| name.starts_with("c-r-1")));
 }

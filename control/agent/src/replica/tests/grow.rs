@@ -24,7 +24,7 @@ async fn rule_20_a_replica_grows_under_its_engine_and_never_shrinks() {
         assert!(node.plane.connect(NQN, &host));
         // Enough regions for a meta area of more than a cluster.
         let grown = node.replicas.start(sized(256 << 10)).await.unwrap();
-        assert_eq!((grown.size_bytes, grown.promoted_epoch), (256 << 30, 1));
+        assert_eq!((grown.size_bytes, grown.activated_epoch), (256 << 30, 1));
         assert_eq!(node.hub.replica("v-r-1").unwrap().size_bytes, 256 << 30, "managers are told");
         let meta = MetaArea::bytes_for(256 << 30).unwrap().div_ceil(MIB);
         assert_eq!(sizes(&node), [("v-r-1".to_owned(), 256 << 10), ("v-r-1-meta".to_owned(), meta)]);

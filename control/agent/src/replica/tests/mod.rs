@@ -5,9 +5,10 @@ use crate::state::DiskStore;
 use crate::supervise::{self, Plane};
 use crate::testing::arbiter::MemoryArbiter;
 use crate::testing::data_plane::{Fabric, FakeLvol, FakePlane, FakeStore, ready_disk};
+use addax_api::reason::DiskReason;
 use mirror_core::format::{ReplicaState, Superblock};
 use mirror_core::{
-    Config, ConfigNumber, EngineInstance, Epoch, Head, HeadId, Lineage, ReplicaId, SnapshotId, VolumeId,
+    Config, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, Lineage, ReplicaId, SnapshotId, VolumeId,
 };
 use std::path::Path;
 use uuid::Uuid;
@@ -109,7 +110,7 @@ pub(super) fn superblock(replica: &str, number: u64, lineage: &str) -> Superbloc
         record: Config {
             lineage: Lineage::new(lineage).unwrap(),
             epoch: Epoch(3),
-            engine_instance: EngineInstance::new("e3").unwrap(),
+            engine_incarnation: EngineIncarnation::new("e3").unwrap(),
             config_number: ConfigNumber(number),
             in_sync: [replica.clone()].into(),
             rebuilding: [].into(),
@@ -153,14 +154,14 @@ async fn a_new_replica_lets_nobody_in_until_a_promote() {
     let node = node(false).await;
     let replica = node.replicas.start(request(true)).await.unwrap();
     assert_eq!(replica.state(), pb::State::Running);
-    assert!(replica.fresh && replica.promoted_epoch == 0);
+    assert!(replica.fresh && replica.activated_epoch == 0);
     assert!(hosts(&node.plane).is_empty());
     assert!(!node.plane.connect(NQN, &host_nqn("v", 1, "e1")));
     let replica = node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
-    assert!(!replica.fresh && replica.promoted_epoch == 1 && replica.lineage == "l");
+    assert!(!replica.fresh && replica.activated_epoch == 1 && replica.lineage == "l");
     assert_eq!(hosts(&node.plane), [host_nqn("v", 1, "e1")]);
-    assert_eq!(node.replicas.start(request(true)).await.unwrap().promoted_epoch, 1);
-    assert_eq!(node.hub.replica("v-r-1").unwrap().promoted_instance, "e1");
+    assert_eq!(node.replicas.start(request(true)).await.unwrap().activated_epoch, 1);
+    assert_eq!(node.hub.replica("v-r-1").unwrap().activated_incarnation, "e1");
 }
 
 #[tokio::test]
@@ -192,10 +193,10 @@ async fn a_promote_waits_for_old_sessions_to_drain_before_it_is_durable() {
         // The old host is out, its session still there: nobody new may come in and nothing may be durable yet.
         node.plane.wait_until("polled for the old session", |s| s.called("get_controllers").len() >= 6).await;
         assert!(hosts(&node.plane).is_empty());
-        assert_eq!(record_of(&node).promoted_epoch, 1);
+        assert_eq!(record_of(&node).activated_epoch, 1);
         assert!(!promote.is_finished());
         node.plane.drain(NQN);
-        assert_eq!(promote.await.unwrap().unwrap().promoted_epoch, 2);
+        assert_eq!(promote.await.unwrap().unwrap().activated_epoch, 2);
         assert_eq!(hosts(&node.plane), [host_nqn("v", 2, "e2")]);
     }
 }
@@ -244,7 +245,7 @@ async fn a_new_agent_keeps_the_session_of_the_promoted_engine_and_ends_others() 
     let (_, again) = open(node.dir.path(), node.status.subscribe(), &hub, &shutdown).await;
     node.plane.wait_until("the stranger is out", |s| s.subsystems[NQN].hosts.len() == 1).await;
     assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions, [host_nqn("v", 3, "e3")]);
-    assert_eq!(again.start(request(false)).await.unwrap().promoted_epoch, 3);
+    assert_eq!(again.start(request(false)).await.unwrap().activated_epoch, 3);
 }
 
 #[tokio::test]
@@ -256,12 +257,12 @@ async fn rule_22_data_stays_that_knows_as_much_as_the_record_by_which_it_is_to_g
     let superblock = superblock("v-r-1", 8, "l");
     node.plane.state.lock().unwrap().metas.insert(meta, superblock.encode().unwrap());
     let permit = |number| {
-        let record = pb::Record {
+        let record = pb::MembershipRecord {
             lineage: "l".to_owned(),
             epoch: 3,
             config_number: number,
             in_sync: vec!["v-r-0".to_owned()],
-            ..pb::Record::default()
+            ..pb::MembershipRecord::default()
         };
         Some(Permit::parse(record).unwrap())
     };
@@ -398,7 +399,7 @@ async fn what_was_deleted_while_its_disk_was_away_goes_when_it_is_back() {
     let second = FakePlane::serve(node.dir.path(), false, node.fabric.clone());
     node.status.send_replace(connect(&second).await);
     let mut state = node.disks.state("d");
-    let gone = |state: &DiskState| matches!(state, DiskState::Away(away) if away.reason == "DeviceMissing");
+    let gone = |state: &DiskState| matches!(state, DiskState::Away(away) if away.reason == DiskReason::DeviceMissing);
     tokio::time::timeout(Duration::from_secs(30), state.wait_for(gone)).await.unwrap().unwrap();
     assert!(matches!(node.disks.remove("d").await, Err(AgentError::Forbidden(_))));
     node.replicas.delete("v-r-1", "d").await.unwrap();
@@ -678,9 +679,9 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     };
     let refused = node.replicas.promote("v-r-1", named(4, "other", true)).await.unwrap_err();
     assert!(matches!(refused, AgentError::Forbidden(_)), "{refused:?}");
-    assert_eq!(node.hub.replica("v-r-1").unwrap().promoted_epoch, 3, "nothing has changed");
+    assert_eq!(node.hub.replica("v-r-1").unwrap().activated_epoch, 3, "nothing has changed");
     let replica = node.replicas.promote("v-r-1", named(4, &head.to_string(), true)).await.unwrap();
-    assert_eq!((replica.head, replica.head_of), (head.to_string(), snapshot.to_string()));
+    assert_eq!((replica.head, replica.head_parent), (head.to_string(), snapshot.to_string()));
     assert_eq!((served(&node), hosts(&node.plane)), (name.clone(), vec![host_nqn("v", 4, "e4")]));
 
     // An old record takes it back, as nothing carries it; and again it is reverted.

@@ -126,7 +126,8 @@ async fn rule_25_a_restored_replica_admits_no_engine_below_the_membership_record
         let (mut node, _) = Node::used(stock).await;
         let arbiter = MemoryArbiter::default();
         let record = superblock(R, 1, "l").record;
-        arbiter.put("v", Config { epoch: Epoch(5), engine_instance: EngineInstance::new("e5").unwrap(), ..record });
+        arbiter
+            .put("v", Config { epoch: Epoch(5), engine_incarnation: EngineIncarnation::new("e5").unwrap(), ..record });
         node.reboot().await;
         node.restart(&arbiter, lose_state).await;
         assert!(!node.running().await.fresh);
@@ -190,7 +191,7 @@ async fn rule_25_a_disk_that_was_restored_keeps_its_own_state_but_not_its_epoch(
     node.with_store(|store| *store = image);
     node.restart(&MemoryArbiter::default(), |_| {}).await;
     let restored = node.running().await;
-    assert_eq!((restored.head.as_str(), restored.promoted_epoch), ("", 4));
+    assert_eq!((restored.head.as_str(), restored.activated_epoch), ("", 4));
     assert!(matches!(node.replicas.promote(R, at_head(5, head, snapshot)).await, Err(AgentError::Forbidden(_))));
 
     // An image from before the replica was created does not hold it.
@@ -248,7 +249,7 @@ async fn rule_25_replicas_follow_their_disk_to_another_path_and_another_name() {
     node.move_file("disk", "moved");
     node.restart(&MemoryArbiter::default(), |_| {}).await;
     node.declare("d", "moved", &uuid).await.unwrap();
-    assert_eq!(node.running().await.promoted_epoch, 3);
+    assert_eq!(node.running().await.activated_epoch, 3);
 
     assert!(matches!(node.disks.remove("d").await, Err(AgentError::Forbidden(_))));
     node.disks.release("d").await.unwrap();
@@ -256,5 +257,5 @@ async fn rule_25_replicas_follow_their_disk_to_another_path_and_another_name() {
     assert!(node.plane.state.lock().unwrap().subsystems.is_empty());
     node.declare("e", "moved", &uuid).await.unwrap();
     let found = node.running().await;
-    assert_eq!((found.disk.as_str(), found.promoted_epoch), ("e", 3));
+    assert_eq!((found.disk.as_str(), found.activated_epoch), ("e", 3));
 }

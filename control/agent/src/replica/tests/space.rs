@@ -19,7 +19,7 @@ async fn limited(mib: u64) -> Node {
     }
     let (reserved_bytes, over_provisioning_percent) = (disk.size_bytes - mib * MIB, Some(100));
     node.disks
-        .put(pb::PutDiskRequest { reserved_bytes, over_provisioning_percent, ..disk.wish.unwrap() })
+        .put(pb::PutDiskRequest { reserved_bytes, over_provisioning_percent, ..disk.spec.unwrap() })
         .await
         .unwrap();
     node

@@ -230,7 +230,7 @@ impl Node {
 
     async fn wait_up(&self) {
         self.watch("data plane", |object| match object {
-            Object::Info(info) => (!info.data_plane_instance.is_empty()).then_some(()),
+            Object::Info(info) => (!info.data_plane_incarnation.is_empty()).then_some(()),
             _ => None,
         })
         .await;
@@ -303,7 +303,7 @@ impl Cluster {
         let record = VolumeConfig {
             lineage: "l".to_owned(),
             epoch: 0,
-            engine_instance: String::new(),
+            engine_incarnation: String::new(),
             config_number: 1,
             in_sync: (0..NODES).map(replica).collect(),
             rebuilding: Vec::new(),
@@ -317,14 +317,14 @@ impl Cluster {
         Self { nodes, arbiter, depth }
     }
 
-    fn member(&self, number: usize) -> pb::Member {
+    fn member(&self, number: usize) -> pb::ReplicaEndpoint {
         let node = &self.nodes[number];
         let address = pb::Address {
             traddr: node.data.ip().to_string(),
             trsvcid: u32::from(node.data.port()),
             nqn: replica_nqn(&replica(number)),
         };
-        pb::Member { replica: replica(number), agent: node.agent.clone(), address: Some(address) }
+        pb::ReplicaEndpoint { replica: replica(number), agent: node.agent.clone(), address: Some(address) }
     }
 
     async fn open(&self, node: usize) -> pb::Engine {
@@ -424,7 +424,7 @@ async fn live_through_deaths(cluster: Cluster, best_effort: bool) {
     cluster.nodes[1].kill_data_plane();
     cluster.nodes[1]
         .wait_replica("exported again", |r| {
-            r.state() == pb::State::Running && r.data_plane_instance != before.data_plane_instance
+            r.state() == pb::State::Running && r.data_plane_incarnation != before.data_plane_incarnation
         })
         .await;
     assert!(cluster.write(0).await, "the host cannot write with a replica away");
@@ -440,7 +440,7 @@ async fn live_through_deaths(cluster: Cluster, best_effort: bool) {
     // The engine's data plane dies: the volume opens by itself at the next epoch and makes its replicas equal.
     cluster.nodes[0].kill_data_plane();
     let again = cluster.nodes[0].wait_engine("open again", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
-    assert_ne!(again.engine_instance, opened.engine_instance);
+    assert_ne!(again.engine_incarnation, opened.engine_incarnation);
     cluster.nodes[0].wait_engine("rebuilt", is_healthy).await;
     assert!(cluster.write(0).await, "the host cannot write after the engine's death");
     if !best_effort {
@@ -536,7 +536,7 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
     assert!(!cluster.write(0).await, "a host is served that may remember what no copy has");
     assert!((0..NODES).all(|number| told(number, &cluster) != "boot-3"), "the next engine has to refuse it too");
     for hosts in [Vec::new(), vec![HOST.to_owned()]] {
-        let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts: hosts, terms: None };
+        let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts: hosts, access_policy: None };
         cluster.nodes[0].engines().set_allowed_hosts(request).await.unwrap();
     }
     cluster.nodes[0].wait_engine("serving", |e| e.state() == pb::State::Running && e.message.is_empty()).await;

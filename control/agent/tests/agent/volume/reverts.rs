@@ -32,7 +32,7 @@ async fn revert(cluster: &Cluster, snapshot: Uuid, holders: &[String], head: Uui
 
 async fn allow(cluster: &Cluster, hosts: &[&str]) {
     let allowed_hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-    let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts, terms: None };
+    let request = pb::SetAllowedHostsRequest { volume: "v".to_owned(), allowed_hosts, access_policy: None };
     cluster.nodes[0].engines().set_allowed_hosts(request).await.unwrap();
 }
 

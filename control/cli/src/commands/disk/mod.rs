@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, DiskType, RemoteNamespace};
+use addax_api::reason::SchedulingReason;
 use addax_api::replica::CONDITION_DELETION_BLOCKED;
 use addax_api::{Node, Replica, condition, name};
 use anyhow::{Context, Result, bail, ensure};
@@ -324,7 +325,7 @@ async fn list(client: &Client, node: Option<String>, format: Format) -> Result<(
 }
 
 const HEADER: [&str; 11] =
-    ["node", "disk", "type", "place", "ready", "schedulable", "size", "free", "scheduled", "others", "replicas"];
+    ["node", "disk", "type", "location", "ready", "schedulable", "size", "free", "scheduled", "others", "replicas"];
 
 fn row(disk: &Disk) -> Vec<String> {
     let status = &disk.status;
@@ -537,11 +538,11 @@ pub(super) async fn wait_shown(client: &Client, node: &str, disk: Option<&str>) 
                 (spec.allow_scheduling, spec.eviction_requested, &status.disk_status.get(disk)?.conditions)
             }
         };
-        Some(match condition::get(conditions, CONDITION_SCHEDULABLE)?.reason.as_str() {
-            "Schedulable" => !allowed,
-            "Disabled" => allowed || evicts,
-            "Evicting" => allowed || !evicts,
-            _ => false,
+        Some(match SchedulingReason::parse(&condition::get(conditions, CONDITION_SCHEDULABLE)?.reason) {
+            Some(SchedulingReason::Schedulable) => !allowed,
+            Some(SchedulingReason::Disabled) => allowed || evicts,
+            Some(SchedulingReason::Evicting) => allowed || !evicts,
+            None => false,
         })
     };
     let (nodes, shown) =
@@ -630,7 +631,7 @@ async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()>
 
 #[cfg(test)]
 mod tests {
-    use addax_api::node::{DISK_FOUND, DISK_REMOVING};
+    use addax_api::reason::DiskReason;
 
     use super::*;
     use jiff::Timestamp;
@@ -668,7 +669,7 @@ mod tests {
         assert!(matches!(outcome(&old, before.as_ref(), false), Some(Err(_))));
         assert!(matches!(outcome(&new, before.as_ref(), true), Some(Err(refused)) if refused.fingerprint == "abd"));
         assert!(matches!(outcome(&old, None, true), Some(Err(_))));
-        for passing in ["Formatting", DISK_FOUND, DISK_REMOVING] {
+        for passing in ["Formatting", DiskReason::LvstoreFound.as_str(), DiskReason::Removing.as_str()] {
             assert_eq!(outcome(&refused(passing, ""), None, false), None);
         }
     }
@@ -695,9 +696,12 @@ mod tests {
         let mut node = Node::new("n", addax_api::NodeSpec::default());
         node.spec.disks.insert("a".to_owned(), DiskSpec::file("/a", 0));
         let status = node.status.get_or_insert_default();
-        status.disk_status.insert("b".to_owned(), refused(DISK_REMOVING, ""));
+        status.disk_status.insert("b".to_owned(), refused(DiskReason::Removing.as_str(), ""));
         let rows: Vec<Vec<String>> = disks_of(&node).iter().map(row).collect();
         assert_eq!(rows.iter().map(|row| row[1].as_str()).collect::<Vec<_>>(), ["a", "b"]);
-        assert_eq!((rows[0][3].as_str(), rows[1][3].as_str(), rows[1][4].as_str()), ("/a", "-", DISK_REMOVING));
+        assert_eq!(
+            (rows[0][3].as_str(), rows[1][3].as_str(), rows[1][4].as_str()),
+            ("/a", "-", DiskReason::Removing.as_str())
+        );
     }
 }

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use addax_api::node::{CONDITION_READY, DISK_DUPLICATE, DISK_RELEASED, DISK_REPLACED, DISK_UNLINKED, DiskSpec};
+use addax_api::node::{CONDITION_CHANGE_REJECTED, CONDITION_READY, CONDITION_RELEASE_BLOCKED, DiskSpec};
+use addax_api::reason::DiskReason;
 use addax_api::{Node, condition};
 use anyhow::{Context, Result, bail};
 use kube::Client;
@@ -16,7 +17,8 @@ use super::{Disk, DiskName, add, disk_of, disks_of, find, find_declared, patch, 
 use crate::commands::{api, api_error, explained, wait_until};
 
 /// Reasons with which a node reports that a disk is not at its place.
-const ABSENT: [&str; 4] = ["DeviceMissing", "DiskChanged", "DeviceChanged", "WrongKind"];
+const ABSENT: [DiskReason; 4] =
+    [DiskReason::DeviceMissing, DiskReason::DiskChanged, DiskReason::DeviceChanged, DiskReason::WrongKind];
 
 impl Disk {
     fn name(&self) -> DiskName {
@@ -28,12 +30,14 @@ impl Disk {
     }
 
     fn is_absent(&self) -> bool {
-        refusal(&self.status).is_some_and(|refused| ABSENT.contains(&refused.reason.as_str()))
+        refusal(&self.status).is_some_and(|refused| ABSENT.iter().any(|reason| refused.reason == *reason))
     }
 
     /// Whether the disk is not at its place, even if it is still open.
     fn has_moved(&self) -> bool {
-        let is_detached = |reason: &str| [DISK_UNLINKED, DISK_REPLACED].contains(&reason);
+        let is_detached = |reason: &str| {
+            matches!(DiskReason::parse(reason), Some(DiskReason::DeviceUnlinked | DiskReason::DeviceReplaced))
+        };
         self.is_absent() || refusal(&self.status).is_some_and(|refused| is_detached(&refused.reason))
     }
 
@@ -75,14 +79,15 @@ pub(super) async fn import(client: &Client, disk: &DiskName, spec: &DiskSpec, li
             let mut declared = place_patch(spec);
             declared["released"] = Value::Null;
             patch(client, disk, declared).await?;
-            refusal(&find(client, disk).await?.status).filter(|refused| refused.reason == DISK_RELEASED)
+            refusal(&find(client, disk).await?.status).filter(|refused| refused.reason == DiskReason::Released)
         }
         None => add(client, disk, spec).await?,
     };
     if let Err(refused) = wait_ready(client, disk, refused.as_ref(), limit).await {
         let (uuid, disks) = (find(client, disk).await?.status.found_uuid, all_disks(client).await?);
-        let holds =
-            |other: &&Disk| refused.reason == DISK_DUPLICATE && !uuid.is_empty() && other.status.disk_uuid == uuid;
+        let holds = |other: &&Disk| {
+            refused.reason == DiskReason::DuplicateDisk && !uuid.is_empty() && other.status.disk_uuid == uuid
+        };
         let Some(holder) = disks.iter().find(holds).filter(|holder| holder.is_absent()) else {
             return Err(refused.into());
         };
@@ -134,12 +139,12 @@ pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec,
         nodes.patch(&disk.node, &PatchParams::default(), &patch).await.map_err(api_error)
     };
     assign(place, &old).await?;
-    let before = explained(&found.status.conditions, CONDITION_READY).1;
+    let before = explained(&found.status.conditions, CONDITION_CHANGE_REJECTED).1;
     let accepted = wait_until(&nodes, &disk.node, limit, "updated by its agent", |node| {
         let status = disk_of(node?, &disk.name)?.status;
-        let message = explained(&status.conditions, CONDITION_READY).1;
-        let is_rejected = message != before && message.contains("the last change was refused");
-        (status.place == place.place()).then_some(Ok(())).or(is_rejected.then_some(Err(message)))
+        let message = explained(&status.conditions, CONDITION_CHANGE_REJECTED).1;
+        let is_rejected = message != before && condition::is_true(&status.conditions, CONDITION_CHANGE_REJECTED);
+        (status.location == place.place()).then_some(Ok(())).or(is_rejected.then_some(Err(message)))
     });
     if let Err(why) = accepted.await? {
         assign(&old, place).await?;
@@ -155,23 +160,18 @@ pub(super) async fn release(client: &Client, disk: &DiskName, limit: Duration) -
     patch(client, disk, json!({"released": true})).await?;
     let (nodes, mut ready) = (api::<Node>(client), None);
     let released = wait_until(&nodes, &disk.node, limit, "released", |node| {
-        ready = condition::get(&disk_of(node?, &disk.name)?.status.conditions, CONDITION_READY).cloned();
-        ready
-            .as_ref()
-            .filter(|ready| ready.reason == DISK_RELEASED || ready.message.starts_with("the release waits"))
-            .map(drop)
+        let conditions = disk_of(node?, &disk.name)?.status.conditions;
+        ready = condition::get(&conditions, CONDITION_READY).cloned();
+        let ready = ready.as_ref()?;
+        let is_blocked = ready.status == true.into() && condition::is_true(&conditions, CONDITION_RELEASE_BLOCKED);
+        (ready.reason == DiskReason::Released || is_blocked).then_some(())
     });
     let outcome = released.await;
     match ready {
-        Some(ready) if ready.reason == DISK_RELEASED => Ok(()),
+        Some(ready) if ready.reason == DiskReason::Released => Ok(()),
         Some(ready) if ready.status == true.into() && outcome.is_ok() => {
             patch(client, disk, json!({"released": null})).await?;
-            bail!(
-                "disk {}/{} was not released: {}",
-                disk.node,
-                disk.name,
-                ready.message.trim_start_matches("the release waits, because ")
-            )
+            bail!("disk {}/{} was not released: {}", disk.node, disk.name, ready.message)
         }
         ready => outcome.with_context(|| ready.map(|ready| ready.message).unwrap_or_default()),
     }

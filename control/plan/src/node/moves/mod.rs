@@ -7,7 +7,8 @@
 //! to the entry that holds the claim to its lvstore, so a copy of a disk never counts alongside the original. An agent that still
 //! has an lvstore open which another entry claims is told to release it.
 
-use addax_api::node::{DISK_RELEASED, DISK_REMOVING, DiskSpec, DiskStatus};
+use addax_api::node::{DiskSpec, DiskStatus};
+use addax_api::reason::DiskReason;
 use addax_api::{InstanceState, LABEL_NODE, Node, ResourceExt};
 use serde_json::json;
 
@@ -34,7 +35,7 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     let Some(agent) = observed.agent(&name).filter(|_| name == observed.this_node.name) else { return };
     // The default disk of a Node object that was recreated is imported.
     if let Some((disk, default)) = &observed.this_node.default_disk
-        && agent.disks.get(disk).is_some_and(|seen| seen.reason == "NotEmpty" && !seen.found_uuid.is_empty())
+        && agent.disks.get(disk).is_some_and(|seen| seen.reason == DiskReason::NotEmpty && !seen.found_uuid.is_empty())
         && let Some(spec) = node.spec.disks.get_mut(disk)
         && (&spec.path, spec.size, spec.erase.is_empty()) == (&default.path, default.size, true)
     {
@@ -99,12 +100,15 @@ pub(super) fn release(
     };
     if !is_closed {
         return (
-            DISK_REMOVING,
+            DiskReason::Removing.as_str(),
             format!("waiting for the agent of node {node} to close the disk, or for the node to go down"),
         );
     }
     *status = DiskStatus { conditions: std::mem::take(&mut status.conditions), ..DiskStatus::default() };
-    (DISK_RELEASED, "the disk was released; `addax disk import` adds it to a node with its replicas".to_owned())
+    (
+        DiskReason::Released.as_str(),
+        "the disk was released; `addax disk import` adds it to a node with its replicas".to_owned(),
+    )
 }
 
 /// Why a disk whose lvstore belongs to another entry is not used, and what to do.
@@ -126,20 +130,20 @@ pub(super) fn with_remedy(
     seen: &AgentDisk,
 ) -> String {
     let (place, found) = (spec.place_option(), seen.found_uuid.as_str());
-    let remedy = match (seen.reason.as_str(), claims(observed, found).next()) {
-        ("DeviceMissing", _) => {
+    let remedy = match (DiskReason::parse(&seen.reason), claims(observed, found).next()) {
+        (Some(DiskReason::DeviceMissing), _) => {
             format!("if its path has changed, run `addax disk set-path {node} {disk} --{} PATH`", spec.type_.as_str())
         }
-        ("DeviceChanged", _) if found == seen.uuid => {
+        (Some(DiskReason::DeviceChanged), _) if found == seen.uuid => {
             format!(
                 "it holds this disk's lvstore; to accept it, set spec.disks.{disk}.device of the Node to {}",
                 seen.device
             )
         }
-        ("DiskChanged" | "DeviceChanged", Some((holder, other))) if holder == node => {
+        (Some(DiskReason::DiskChanged | DiskReason::DeviceChanged), Some((holder, other))) if holder == node => {
             format!("that is disk {other} of this node; run `addax disk set-path {node} {other} {place}`")
         }
-        ("DiskChanged" | "DeviceChanged", _) if !found.is_empty() => {
+        (Some(DiskReason::DiskChanged | DiskReason::DeviceChanged), _) if !found.is_empty() => {
             format!("if that disk has moved here, run `addax disk import {node} NEW-NAME {place}`")
         }
         _ => return seen.message.clone(),

@@ -1,4 +1,5 @@
-use addax_api::node::{CONDITION_READY, DISK_DUPLICATE, DISK_FOUND};
+use addax_api::node::CONDITION_READY;
+use addax_api::reason::DiskReason;
 use addax_api::{Volume, condition};
 
 use super::*;
@@ -40,7 +41,7 @@ fn plug_in(seen: &mut Observed, node: &str, uuid: &str, open: bool) {
     let mut found = observed().with(agent(node).disk("e", GIB).running_replica(R, false)).agents.remove(node).unwrap();
     let (mut disk, mut replica) = (found.disks.remove("e").unwrap(), found.replicas.remove(R).unwrap());
     (disk.uuid, replica.disk) = (uuid.to_owned(), "e".to_owned());
-    disk.reason = if open { String::new() } else { DISK_FOUND.to_owned() };
+    disk.reason = if open { String::new() } else { DiskReason::LvstoreFound.to_string() };
     seen.edit::<Node>(node, |node| drop(node.spec.disks.insert("e".to_owned(), spec_of(&disk))));
     let view = seen.agents.get_mut(node).unwrap();
     view.disks.insert("e".to_owned(), disk);
@@ -85,19 +86,23 @@ fn rule_25_a_replica_follows_its_disk_only_after_the_release() {
         plug_in(&mut seen, to, "disk-d", false);
         assert_eq!(seen.settle(), []);
         let (reason, message) = ready(&seen, to, "e");
-        assert!(reason == DISK_DUPLICATE && message.contains(" n1 d"), "{reason}: {message}");
+        assert!(reason == DiskReason::DuplicateDisk && message.contains(" n1 d"), "{reason}: {message}");
 
         release(&mut seen);
         if !old_node_is_dead {
             assert!(releases(&seen.settle(), "n1", "d"));
-            assert_eq!(ready(&seen, to, "e").0, DISK_DUPLICATE, "the old entry still has the disk open");
+            assert_eq!(
+                ready(&seen, to, "e").0,
+                DiskReason::DuplicateDisk.as_str(),
+                "the old entry still has the disk open"
+            );
             let view = seen.agents.get_mut("n1").unwrap();
             view.disks.remove("d");
             view.replicas.clear();
         }
         let calls = seen.settle();
         assert!(calls.iter().any(|(_, call)| matches!(call, AgentCall::PutDisk { wish, .. } if wish.uuid == "disk-d")));
-        assert_eq!((ready(&seen, "n1", "d").0.as_str(), place(&seen)), (DISK_RELEASED, ("n1", "d")));
+        assert_eq!((ready(&seen, "n1", "d").0.as_str(), place(&seen)), (DiskReason::Released.as_str(), ("n1", "d")));
         assert!(!seen.nodes.get("n1").unwrap().spec.disks["d"].create);
 
         plug_in(&mut seen, to, "disk-d", true);

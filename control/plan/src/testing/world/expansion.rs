@@ -40,7 +40,9 @@ impl World {
         let held = condition::get(&status.conditions, CONDITION_EXPANDED);
         match held {
             None => assert_eq!(size, wanted),
-            Some(held) => assert!(held.reason == "NoRoom" && wanted >= 89 * GIB, "{size} of {wanted}: {held:?}"),
+            Some(held) => {
+                assert!(held.reason == "InsufficientSpace" && wanted >= 89 * GIB, "{size} of {wanted}: {held:?}")
+            }
         }
     }
 }
@@ -74,7 +76,7 @@ fn rule_20_what_was_wanted_too_large_can_be_taken_back() {
     world.want_size(500 * GIB);
     world.settle();
     let held = condition::get(&world.status("v").conditions, CONDITION_EXPANDED).cloned().unwrap();
-    assert!(held.reason == "NoRoom" && held.message.contains("100 GiB"), "{held:?}");
+    assert!(held.reason == "InsufficientSpace" && held.message.contains("100 GiB"), "{held:?}");
     assert!(world.sizes.values().all(|size| *size == 1 << 20), "nothing has changed");
     world.want_size(3 * GIB);
     world.settle();

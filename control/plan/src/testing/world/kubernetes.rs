@@ -48,10 +48,10 @@ fn in_kubernetes(copies: &[&str]) -> World {
 #[test]
 fn under_every_policy_a_drain_goes_on_in_the_end() {
     for (policy, copies, node, waits, keeps_data) in [
-        ("block-if-last-copy", &["n2"][..], "n2", true, true),
-        ("block-if-last-copy", &["n2", "n3"], "n2", false, true),
-        ("evict-last-copy", &["n2"], "n2", false, false),
-        ("evict-last-copy", &["n1", "n2"], "n1", true, true),
+        ("block-if-last-replica", &["n2"][..], "n2", true, true),
+        ("block-if-last-replica", &["n2", "n3"], "n2", false, true),
+        ("evict-last-replica", &["n2"], "n2", false, false),
+        ("evict-last-replica", &["n1", "n2"], "n1", true, true),
         ("evict-all", &["n2", "n3"], "n2", false, false),
         ("evict-all", &NODES, "n2", true, true),
         ("always-allow", &["n1"], "n1", false, true),

@@ -1,7 +1,7 @@
 //! Failed disks, removed nodes and agents that cannot write, with the invariants of truthful health (rule 26) and the check that
 //! no operation waits silently.
 
-use addax_api::node::DISK_UNLINKED;
+use addax_api::reason::DiskReason;
 use addax_api::volume::{CONDITION_EXPANDED, CONDITION_REBUILDING, CONDITION_REDUNDANT};
 use addax_api::{Replica, Snapshot, condition};
 use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
@@ -47,7 +47,7 @@ impl World {
 
     /// An unlinked file does not survive its process.
     pub(super) fn close_disk(&mut self, node: &str) {
-        if self.disk_reason(node) == DISK_UNLINKED {
+        if self.disk_reason(node) == DiskReason::DeviceUnlinked.as_str() {
             self.set_disk(node, MISSING);
         }
     }
@@ -214,7 +214,7 @@ fn mishap() -> impl Strategy<Value = Mishap> {
     prop_oneof![
         20 => happening().prop_map(Mishap::Usual),
         4 => (0..4_usize).prop_map(|index| Mishap::Usual(Happening::DeleteReplica(index))),
-        6 => (node(), prop_oneof![3 => Just(DISK_UNLINKED), 2 => Just(MISSING), 1 => Just("")]).prop_map(|(node, why)| Mishap::Disk(node, why)),
+        6 => (node(), prop_oneof![3 => Just(DiskReason::DeviceUnlinked.as_str()), 2 => Just(MISSING), 1 => Just("")]).prop_map(|(node, why)| Mishap::Disk(node, why)),
         3 => (node(), any::<bool>()).prop_map(|(node, is)| Mishap::Obstruct(node, is)),
         2 => node().prop_map(Mishap::RemoveNode),
         1 => Just(Mishap::DeleteVolume),
@@ -354,7 +354,7 @@ fn data_and_snapshots_leave_an_unlinked_disk_immediately() {
         world.choose("replica-replenishment-wait-interval", "86400");
         world.want("v", attached.then_some("n1"));
         world.settle();
-        world.set_disk("n1", DISK_UNLINKED);
+        world.set_disk("n1", DiskReason::DeviceUnlinked.as_str());
         assert!(world.watch(|world| world.status("v").robustness == Robustness::Degraded).contains(&true));
         assert!(world.data["n1"].is_empty() && ready(&world, "s1"), "attached: {attached}");
         assert_eq!(world.status("v").robustness, Robustness::Healthy);
@@ -368,7 +368,7 @@ fn the_unhealthy_replica_is_removed_when_the_count_is_lowered() {
             let mut world = with_snapshot_on(&["n1", "n2"]);
             ["n3", "n4"].iter().for_each(|node| world.edit_node(node, |spec| spec.allow_scheduling = false));
             world.want("v", attached.then_some("n1"));
-            world.set_disk(bad, DISK_UNLINKED);
+            world.set_disk(bad, DiskReason::DeviceUnlinked.as_str());
             world.settle();
             world.resize_set("v", 1);
             world.settle();
@@ -381,7 +381,7 @@ fn the_unhealthy_replica_is_removed_when_the_count_is_lowered() {
 fn a_deleted_replica_does_not_leave_the_data_to_one_on_an_unlinked_disk() {
     let mut world = with_snapshot_on(&["n1", "n2"]);
     world.choose("concurrent-replica-rebuild-per-node-limit", "0");
-    world.set_disk("n1", DISK_UNLINKED);
+    world.set_disk("n1", DiskReason::DeviceUnlinked.as_str());
     world.attach("v", "n1");
     let good = world.replica_on("n2");
     world.delete(Kind::Replica, &good);
@@ -411,7 +411,7 @@ fn the_last_copy_of_a_snapshot_stays_on_every_path_until_it_has_been_copied() {
         |world| world.delete(Kind::Replica, &world.replica_on("n1")),
         |_| {},
         |world| world.evict("n1", true),
-        |world| world.set_disk("n1", DISK_UNLINKED),
+        |world| world.set_disk("n1", DiskReason::DeviceUnlinked.as_str()),
     ];
     for remove in paths {
         let mut world = with_last_copy_on_n1();
@@ -456,7 +456,7 @@ fn an_orphan_with_the_last_copy_of_a_snapshot_is_not_deleted() {
     orphan.spec.delete_data = true;
     world.truth.orphans.put(Arc::new(orphan));
     world.ticks(3);
-    assert!(world.says(Kind::Orphan, &name, "Kept").starts_with("LastSnapshotCopy"));
+    assert!(world.says(Kind::Orphan, &name, "Retained").starts_with("LastSnapshotReplica"));
 }
 
 #[test]

@@ -242,9 +242,9 @@ impl World {
                 self.space.forget(name);
                 Ok(())
             }
-            AgentCall::StartEngine { volume, replicas, allowed_hosts, terms, own_process, .. } => {
+            AgentCall::StartEngine { volume, replicas, allowed_hosts, access_policy, own_process, .. } => {
                 self.open(node, volume, replicas, allowed_hosts)?;
-                self.agent(node).engines.get_mut(volume).unwrap().access.terms = terms.clone();
+                self.agent(node).engines.get_mut(volume).unwrap().access.access_policy = access_policy.clone();
                 self.agent(node).engines.get_mut(volume).unwrap().program = own_process.as_deref().map(upkeep::started);
                 Ok(())
             }
@@ -254,9 +254,9 @@ impl World {
             }
             AgentCall::AddReplica { volume, replica, .. } => self.add(node, volume, replica),
             AgentCall::RemoveReplica { volume, replica } => self.remove(node, volume, replica),
-            AgentCall::SetAllowedHosts { volume, allowed_hosts, terms } => {
+            AgentCall::SetAllowedHosts { volume, allowed_hosts, access_policy } => {
                 let engine = self.agent(node).engines.get_mut(volume).unwrap();
-                (engine.allowed_hosts, engine.access.terms) = (allowed_hosts.clone(), terms.clone());
+                (engine.allowed_hosts, engine.access.access_policy) = (allowed_hosts.clone(), access_policy.clone());
                 Ok(())
             }
             AgentCall::SetReplicaCount { volume, count } => {
@@ -281,7 +281,7 @@ impl World {
             }
             AgentCall::TrimVolume { volume, id } => {
                 let done =
-                    AgentTrim { id: id.clone(), is_over: true, file_systems: 1, bytes: 4096, error: String::new() };
+                    AgentTrim { id: id.clone(), finished: true, file_systems: 1, bytes: 4096, error: String::new() };
                 self.agent(node).engines.get_mut(volume).unwrap().trim = Some(done);
                 Ok(())
             }
@@ -291,7 +291,7 @@ impl World {
             AgentCall::VerifyVolume { volume, id, .. } => {
                 let engine = self.agent(node).engines.get_mut(volume).unwrap();
                 let (pass, is_over) = (id.clone(), true);
-                engine.integrity = Some(AgentIntegrity { pass, is_over, ..AgentIntegrity::default() });
+                engine.integrity = Some(AgentIntegrity { pass, finished: is_over, ..AgentIntegrity::default() });
                 Ok(())
             }
             AgentCall::RevertVolume(revert) => self.revert(node, revert),
@@ -387,7 +387,7 @@ impl World {
         let kept = reached.clone();
         self.swap(volume, |config| {
             config.epoch = epoch;
-            config.engine_instance = format!("e{epoch}");
+            config.engine_incarnation = format!("e{epoch}");
             config.in_sync = kept;
             config.rebuilding = Vec::new();
             config.clean = false;

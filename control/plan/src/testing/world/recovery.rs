@@ -5,7 +5,8 @@
 //! is remembered here, as the copies' superblocks would.
 
 use addax_api::recovery::{
-    DiscardedReplica, RecordSummary, RecoveryAccount, RecoveryAction, RecoveryOutcome, RecoveryRequest, append, find,
+    QuarantinedReplica, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest, append,
+    find,
 };
 use addax_api::volume::CONDITION_RECOVERY_HOLD;
 use addax_api::{Setting, Time, Volume, condition};
@@ -26,7 +27,7 @@ impl World {
         let reachable = |name: &String| self.is_reachable(name) && used(name);
         let known: Vec<String> = recovery.replicas.iter().map(|(name, _)| name.clone()).collect();
         let lineage = format!("l-{}", recovery.id);
-        let (next, discarded) = match (recovery.action, &status.config) {
+        let (next, quarantined) = match (recovery.action, &status.config) {
             (RecoveryAction::ForceOpen, Some(config)) => {
                 if config.in_sync.iter().any(reachable) {
                     return Err("a member can be reached");
@@ -42,7 +43,7 @@ impl World {
                     clean: false,
                     epoch: config.epoch + 1,
                     config_number: config.config_number + 1,
-                    engine_instance: recovery.id.clone(),
+                    engine_incarnation: recovery.id.clone(),
                     ..config.clone()
                 };
                 (next, others)
@@ -55,7 +56,8 @@ impl World {
                 let Some(truth) = present.clone().or_else(|| self.lost_records.remove(volume)) else {
                     return Err("no copy has data");
                 };
-                let mut next = VolumeConfig { epoch: truth.epoch + 1, engine_instance: recovery.id.clone(), ..truth };
+                let mut next =
+                    VolumeConfig { epoch: truth.epoch + 1, engine_incarnation: recovery.id.clone(), ..truth };
                 if present.is_none() {
                     next.in_sync.retain(|name| !recovery.lost.contains(name) && used(name));
                     next.rebuilding.clear();
@@ -70,7 +72,7 @@ impl World {
             }
             _ => return Err("no record"),
         };
-        self.conclude(recovery, status.config.as_ref(), next, discarded);
+        self.conclude(recovery, status.config.as_ref(), next, quarantined);
         Ok(())
     }
 
@@ -78,15 +80,15 @@ impl World {
         let now = self.now();
         self.change(&recovery.volume, |object| {
             let status = object.status.get_or_insert_default();
-            status.discarded.retain(|old| !next.names(&old.replica));
+            status.quarantined.retain(|old| !next.names(&old.replica));
             for replica in &aside {
                 if status.is_discarded(replica) {
                     continue;
                 }
                 let (replica, by) = (replica.clone(), recovery.id.clone());
-                status.discarded.push(DiscardedReplica { replica, at: Time(now), by, purging: false });
+                status.quarantined.push(QuarantinedReplica { replica, at: Time(now), by, purging: false });
             }
-            let account = RecoveryAccount {
+            let account = RecoveryHistoryEntry {
                 id: recovery.id.clone(),
                 action: recovery.action,
                 outcome: RecoveryOutcome::Done,
@@ -95,12 +97,12 @@ impl World {
                 at: Time(now),
                 from: from.map(RecordSummary::from),
                 to: Some(RecordSummary::from(&next)),
-                discarded: aside,
-                told: false,
+                quarantined: aside,
+                event_emitted: false,
             };
             append(&mut status.recoveries, account);
             status.recovery_generation = status.recovery_generation.max(recovery.generation);
-            status.record_in_doubt = false;
+            status.stale_record = false;
             status.config = Some(next);
         });
     }
@@ -134,7 +136,7 @@ impl World {
     fn lose_record(&mut self) {
         let idle = self.truth.engine_of("v").is_none() && self.truth.agents.values().all(|a| a.engines.is_empty());
         let status = self.status("v");
-        if let Some(config) = status.config.filter(|_| idle && status.discarded.is_empty()) {
+        if let Some(config) = status.config.filter(|_| idle && status.quarantined.is_empty()) {
             self.lost_records.insert("v".to_owned(), config);
             self.change("v", |object| object.status = None);
         }
@@ -162,7 +164,7 @@ impl World {
         self.truth.replicas.get(replica).unwrap().spec.node_id.clone()
     }
 
-    fn account(&self, id: &str) -> RecoveryAccount {
+    fn account(&self, id: &str) -> RecoveryHistoryEntry {
         find(&self.status("v").recoveries, id).cloned().unwrap_or_else(|| panic!("no account of {id}"))
     }
 }
@@ -202,7 +204,7 @@ fn a_stale_copy_is_forced_and_the_others_are_kept_until_they_are_purged() {
     assert_eq!(status.state, VolumeState::Attached);
     let config = status.config.clone().unwrap();
     assert!(config.is_in_sync(&stale) && config.lineage != before.lineage);
-    assert_eq!(status.discarded.len(), 2);
+    assert_eq!(status.quarantined.len(), 2);
     for node in NODES {
         world.power_on(node);
     }
@@ -210,23 +212,23 @@ fn a_stale_copy_is_forced_and_the_others_are_kept_until_they_are_purged() {
     // Complete again with new copies; those that were set aside are there, and nobody uses them.
     let status = world.status("v");
     assert_eq!(status.config.as_ref().unwrap().in_sync.len(), 3);
-    for aside in &status.discarded {
+    for aside in &status.quarantined {
         assert!(world.data.values().any(|data| data.contains_key(&aside.replica)));
         assert!(!status.config.as_ref().unwrap().names(&aside.replica));
     }
-    let (one, other) = (status.discarded[0].replica.clone(), status.discarded[1].replica.clone());
+    let (one, other) = (status.quarantined[0].replica.clone(), status.quarantined[1].replica.clone());
     world.delete(Kind::Replica, &other);
     world.settle();
     assert!(world.data.values().any(|data| data.contains_key(&other)), "deleting its object purges nothing");
     let wrong = world.ask(RecoveryAction::Purge, &stale, &[]);
     world.settle();
     let why = world.account(&wrong);
-    assert_eq!(why.outcome, RecoveryOutcome::Refused);
+    assert_eq!(why.outcome, RecoveryOutcome::Rejected);
     assert!(why.message.contains(&stale) && why.message.contains(&one), "{}", why.message);
     world.ask(RecoveryAction::Purge, &one, &[]);
     world.settle();
     assert!(!world.data.values().any(|data| data.contains_key(&one)));
-    assert_eq!(world.status("v").discarded.len(), 1);
+    assert_eq!(world.status("v").quarantined.len(), 1);
     assert_eq!(world.status("v").state, VolumeState::Attached);
 }
 
@@ -253,7 +255,7 @@ fn force_is_refused_while_it_is_not_needed_or_the_volume_is_attached_and_stays_r
     NODES.iter().filter(|other| **other != node).for_each(|other| world.power_off(other));
     world.settle();
     assert_eq!(world.status("v").config, before);
-    assert_eq!(world.account(&needless).outcome, RecoveryOutcome::Refused);
+    assert_eq!(world.account(&needless).outcome, RecoveryOutcome::Rejected);
 }
 
 #[test]
@@ -263,7 +265,7 @@ fn an_old_request_is_not_carried_out() {
     let id = world.ask(RecoveryAction::ForceOpen, &stale, &[]);
     world.second += 100;
     world.settle();
-    assert_eq!(world.account(&id).outcome, RecoveryOutcome::Refused);
+    assert_eq!(world.account(&id).outcome, RecoveryOutcome::Rejected);
     assert!(world.account(&id).message.contains("notAfter"));
     assert_eq!(world.status("v").config, before);
 }
@@ -285,7 +287,7 @@ fn without_its_record_the_volume_is_held_until_an_operator_recovers_it() {
     world.power_off(&node);
     let refused = world.ask(RecoveryAction::Recover, "", &[]);
     world.settle();
-    assert_eq!(world.account(&refused).outcome, RecoveryOutcome::Refused);
+    assert_eq!(world.account(&refused).outcome, RecoveryOutcome::Rejected);
     let lost = world.ask(RecoveryAction::Recover, "", std::slice::from_ref(&away));
     world.settle();
     assert_eq!(world.account(&lost).outcome, RecoveryOutcome::Done, "{:?}", world.account(&lost));
@@ -393,7 +395,7 @@ proptest! {
             world.ask(RecoveryAction::Recover, "", &[]);
             world.settle();
         }
-        for aside in world.status("v").discarded {
+        for aside in world.status("v").quarantined {
             world.ask(RecoveryAction::Purge, &aside.replica, &[]);
             world.settle();
         }
@@ -402,7 +404,7 @@ proptest! {
         let status = world.status("v");
         prop_assert_eq!(status.state, VolumeState::Attached, "{:?}", status);
         prop_assert_eq!(status.robustness, Robustness::Healthy, "{:?}", status);
-        prop_assert!(status.discarded.is_empty());
+        prop_assert!(status.quarantined.is_empty());
         let wanted = world.truth.volumes.get("v").unwrap().spec.number_of_replicas as usize;
         prop_assert_eq!(world.truth.replicas.len(), wanted);
         let kept: usize = world.data.values().map(BTreeMap::len).sum();

@@ -169,7 +169,7 @@ impl World {
         self.swap(volume, |config| {
             config.snapshots.version += 1;
             config.snapshots.head.clone_from(&revert.head);
-            config.snapshots.head_of.clone_from(&revert.snapshot);
+            config.snapshots.head_parent.clone_from(&revert.snapshot);
             config.in_sync.clone_from(&prepared);
             config.epoch = epoch;
         });
@@ -240,7 +240,7 @@ fn snapshots_are_taken_one_after_the_other_and_go_with_all_that_they_left() {
     let version = |world: &World, name: &str| {
         let status = world.truth.snapshots.get(name).unwrap().status.clone().unwrap();
         assert_eq!(status.replicas.len(), 3);
-        assert!(status.replicas.values().all(|holder| holder.seen && holder.allocated_bytes == 1));
+        assert!(status.replicas.values().all(|holder| holder.reported && holder.allocated_bytes == 1));
         (status.tree_version, status.parent)
     };
     assert_eq!(version(&world, "s1"), (1, String::new()));
@@ -294,7 +294,7 @@ fn a_copy_that_is_made_later_gets_all_snapshots_from_the_oldest_on() {
         let status = world.truth.snapshots.get(name).unwrap().status.clone().unwrap();
         assert!(status.replicas.len() == 3 && !status.replicas.contains_key(&lost), "{status:?}");
         let complete = condition::get(&status.conditions, CONDITION_COMPLETE).unwrap();
-        assert_eq!(complete.reason, "OnAllCopies");
+        assert_eq!(complete.reason, "OnAllReplicas");
     }
 }
 

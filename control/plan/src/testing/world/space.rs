@@ -286,7 +286,7 @@ fn a_snapshot_that_does_not_fit_says_why_pauses_no_host_again_and_is_taken_when_
     // The space of the first snapshot is not given to an expansion either.
     world.want_size(50 * GIB);
     world.settle();
-    assert!(world.says(Kind::Volume, "v", "Expanded").starts_with("NoRoom"));
+    assert!(world.says(Kind::Volume, "v", "Expanded").starts_with("InsufficientSpace"));
     world.want_size(25 * GIB);
     world.delete(Kind::Snapshot, "s1");
     world.settle();

@@ -36,11 +36,11 @@ fn with_images() -> World {
         (software.version, software.program) = (env!("CARGO_PKG_VERSION").to_owned(), Some(started("")));
     }
     for (name, digest) in [("new", "1"), ("broken", "2"), ("forged", "")] {
-        let spec = EngineImageSpec { program: "/addax-engine".to_owned(), sha256: digest.to_owned() };
+        let spec = EngineImageSpec { binary: "/addax-engine".to_owned(), sha256: digest.to_owned() };
         world.truth.engine_images.put(Arc::new(EngineImage { metadata: meta(name), spec, status: None }));
     }
     world.ticks(4);
-    assert!(world.says(Kind::EngineImage, "forged", "Deployed").starts_with("Refused: node n1: another digest"));
+    assert!(world.says(Kind::EngineImage, "forged", "Deployed").starts_with("Rejected: node n1: another digest"));
     world.delete(Kind::EngineImage, "forged");
     world.want("v", Some("n1"));
     world.settle();
@@ -135,17 +135,17 @@ fn only_an_orphan_that_a_complete_volume_does_without_goes_by_itself() {
     let reasons = |world: &mut World| {
         world.settle();
         [&member, "v-r-old", "w-r-old"]
-            .map(|name| world.says(Kind::Orphan, name, "Kept").split(':').next().unwrap().to_owned())
+            .map(|name| world.says(Kind::Orphan, name, "Retained").split(':').next().unwrap().to_owned())
     };
-    assert_eq!(reasons(&mut world), ["", "NotAsked", "NoRecord"]);
+    assert_eq!(reasons(&mut world), ["", "NotRequested", "NoMembershipRecord"]);
     world.choose("orphan-auto-deletion", "true");
     world.choose("orphan-auto-deletion-grace-seconds", "0");
     world.resize_set("v", 4);
-    assert_eq!(reasons(&mut world), ["", "VolumeDegraded", "NoRecord"]);
+    assert_eq!(reasons(&mut world), ["", "VolumeDegraded", "NoMembershipRecord"]);
     world.resize_set("v", 3);
-    assert_eq!(reasons(&mut world), ["", "", "NoRecord"]);
+    assert_eq!(reasons(&mut world), ["", "", "NoMembershipRecord"]);
     world.truth.replicas.remove(&member);
-    assert_eq!(reasons(&mut world), ["InUse", "", "NoRecord"]);
+    assert_eq!(reasons(&mut world), ["InUse", "", "NoMembershipRecord"]);
     for mut orphan in world.truth.orphans.clone().iter().cloned() {
         orphan.spec.delete_data = true;
         world.truth.orphans.put(Arc::new(orphan));

@@ -30,15 +30,15 @@ use crate::health::{self, named};
 use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::observed::Tabled;
 use crate::model::predicates::attachment_obstacle;
-use crate::scheduler::{NoRoom, Scheduler, bytes};
+use crate::scheduler::{InsufficientSpace, Scheduler, bytes};
 
-const NO_ROOM: &str = "NoRoom";
+const INSUFFICIENT_SPACE: &str = "InsufficientSpace";
 const CANNOT_SHRINK: &str = "CannotShrink";
 
 /// Whether an expansion is pending that an engine can carry out.
 pub(crate) fn needs_engine(pass: &Pass<'_>) -> bool {
     pass.condition(CONDITION_EXPANDED)
-        .is_some_and(|pending| ![NO_ROOM, CANNOT_SHRINK].contains(&pending.reason.as_str()))
+        .is_some_and(|pending| ![INSUFFICIENT_SPACE, CANNOT_SHRINK].contains(&pending.reason.as_str()))
 }
 
 /// Why the volume is not as large as wanted: a word and a sentence.
@@ -77,11 +77,12 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
     let volume = pass.name;
     let readable: Vec<&Replica> = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).collect();
     let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
-    let refused: Result<(), NoRoom> = readable.iter().try_for_each(|replica| scheduler.grow(replica, wanted));
+    let refused: Result<(), InsufficientSpace> =
+        readable.iter().try_for_each(|replica| scheduler.grow(replica, wanted));
     if let Err(why) = refused {
         let cancel = format!("addax volume expand {volume} {}", config.size);
         let message = format!("{why}; free space on that disk, or cancel the expansion with `{cancel}`");
-        return Held(if why.is_lasting() { NO_ROOM } else { "Waiting" }, message);
+        return Held(if why.is_lasting() { INSUFFICIENT_SPACE } else { "Waiting" }, message);
     }
     if readable.is_empty() {
         return Held("Waiting", super::report::no_source(pass, config));
@@ -102,14 +103,14 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
     let held = pass.in_sync(config).filter(blocking).map(|replica| {
         match (pass.fault(replica), health::agent_message(replica)) {
             (Some(fault), _) if !fault.is_readable() => Held("Waiting", fault.with_remedy()),
-            (_, "") => Held("Growing", format!("{} is being expanded", named(replica))),
+            (_, "") => Held("Expanding", format!("{} is being expanded", named(replica))),
             (_, error) => {
                 let remedy = health::fix_on_node(&replica.spec.node_id);
                 Held("Waiting", format!("{} cannot be expanded ({error}); {remedy}", named(replica)))
             }
         }
     });
-    let held = held.min_by_key(|Held(reason, _)| *reason == "Growing");
+    let held = held.min_by_key(|Held(reason, _)| *reason == "Expanding");
     held.unwrap_or_else(|| ask(pass, config, wanted))
 }
 
@@ -142,9 +143,9 @@ fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
     match failure {
         Some(failure) => {
             let remedy = health::fix_on_node(&node);
-            Held("Growing", format!("the expansion from {from} to {to} failed ({}); {remedy}", failure.message))
+            Held("Expanding", format!("the expansion from {from} to {to} failed ({}); {remedy}", failure.message))
         }
-        None => Held("Growing", format!("from {from} to {to}, while it serves")),
+        None => Held("Expanding", format!("from {from} to {to}, while it serves")),
     }
 }
 

@@ -60,7 +60,7 @@ fn call(mib: i64) -> AgentCall {
 #[test]
 fn rule_20_copies_grow_first_then_the_volume_and_then_there_is_no_condition() {
     let (seen, none) = step(&wanted(4), 0);
-    assert_eq!((sizes(&seen), none, held(&seen).0.as_str()), (vec![4, 4], vec![], "Growing"));
+    assert_eq!((sizes(&seen), none, held(&seen).0.as_str()), (vec![4, 4], vec![], "Expanding"));
     let (seen, none) = step(&grown(seen, "a"), 1);
     assert_eq!(none, []);
     assert!(held(&seen).1.contains("replica b "), "{:?}", held(&seen));
@@ -89,11 +89,11 @@ fn rule_20_without_room_for_all_no_copy_grows_and_the_numbers_are_told() {
     let (seen, none) = step(&seen, 0);
     assert_eq!((sizes(&seen), none), (vec![1, 1], vec![]));
     let (reason, message) = held(&seen);
-    assert_eq!(reason, "NoRoom");
+    assert_eq!(reason, "InsufficientSpace");
     assert!(message.contains("copy b") && message.contains("59 MiB more on n2/d") && message.contains("50 MiB free"));
     // Two copies on one disk share its room.
     let shared = wanted(60).with(replica("b", "v").on("n1", "d").running().was_healthy(0));
-    assert_eq!(held(&step(&shared, 0).0).0, "NoRoom");
+    assert_eq!(held(&step(&shared, 0).0).0, "InsufficientSpace");
     // Withdrawn, there is nothing to tell.
     let (back, none) = step(&want(seen, 1), 1);
     assert_eq!((none, held(&back)), (vec![], Default::default()));
@@ -110,7 +110,7 @@ fn rule_20_the_volume_waits_for_a_rebuild_and_for_an_in_sync_replica_but_not_for
         (attached(&["a"]), b().state(addax_api::InstanceState::Unknown).failed(0), "while it serves"),
     ] {
         let (after, asked) = step(&want(seen.clone().with(volume).with(other), 4), 1);
-        assert_eq!(asked == [call(4)], held(&after).0 == "Growing");
+        assert_eq!(asked == [call(4)], held(&after).0 == "Expanding");
         assert!(held(&after).1.contains(says), "{:?}", held(&after));
     }
 }

@@ -13,7 +13,7 @@
 
 use addax_api::Time;
 use addax_api::Volume;
-use addax_api::integrity::{Damage, IntegrityStatus, PLACES_MAX, VerifyPhase, VerifyStatus};
+use addax_api::integrity::{Corruption, IntegrityStatus, PLACES_MAX, VerifyPhase, VerifyStatus};
 use addax_api::volume::{CONDITION_INTACT, VolumeConfig, VolumeStatus};
 use jiff::{SignedDuration, Timestamp};
 
@@ -35,7 +35,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if let Some(seen) = &seen {
         status.checksums = seen.checksums;
         status.without_checksums.clone_from(&seen.without_checksums);
-        remember(&mut status.damage, &seen.damage);
+        remember(&mut status.corruptions, &seen.corruptions);
     }
     begin(pass, &mut status);
     if let Some(verify) = status.verify.as_mut().filter(|verify| verify.is_under_way()) {
@@ -54,7 +54,7 @@ fn seen(pass: &Pass<'_>) -> Option<AgentIntegrity> {
 }
 
 /// Adds places that are not known yet; the oldest go.
-fn remember(known: &mut Vec<Damage>, found: &[Damage]) {
+fn remember(known: &mut Vec<Corruption>, found: &[Corruption]) {
     known.retain(|place| !found.contains(place));
     known.extend_from_slice(found);
     let surplus = known.len().saturating_sub(PLACES_MAX);
@@ -76,8 +76,8 @@ fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
             None => return,
         },
     };
-    let began_at = Some(Time(pass.now));
-    status.verify = Some(VerifyStatus { id, bytes_per_second, began_at, ..VerifyStatus::default() });
+    let started_at = Some(Time(pass.now));
+    status.verify = Some(VerifyStatus { id, bytes_per_second, started_at, ..VerifyStatus::default() });
 }
 
 /// The schedule's own runs name the request that was answered before them.
@@ -107,7 +107,7 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<Strin
 
 fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {
     if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
-        verify.phase = VerifyPhase::Refused;
+        verify.phase = VerifyPhase::Rejected;
         verify.ended_at = Some(Time(pass.now));
         "a stock data plane serves the volume: it keeps no checksums".clone_into(&mut verify.message);
         return;
@@ -122,11 +122,11 @@ fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, 
     verify.message = String::new();
     let found = (seen.repaired, seen.lost, seen.undecided);
     let steps = verify.position.saturating_add(config.size / STEPS) <= seen.position;
-    if seen.is_over || steps || found != (verify.repaired, verify.lost, verify.undecided) {
+    if seen.finished || steps || found != (verify.repaired, verify.lost, verify.undecided) {
         verify.position = seen.position;
         (verify.repaired, verify.lost, verify.undecided) = found;
     }
-    if seen.is_over {
+    if seen.finished {
         verify.phase = VerifyPhase::Verified;
         verify.ended_at = Some(Time(pass.now));
     }
@@ -157,11 +157,11 @@ fn judge(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Option<&AgentInteg
         Some(verify) if verify.lost + verify.undecided > 0 => {
             let (lost, undecided) = (verify.lost, verify.undecided);
             let text = format!("no copy has {lost} bytes as they were written, and copies differ in {undecided} bytes");
-            pass.set_condition(CONDITION_INTACT, false, "Damaged", &text);
+            pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
         }
         _ if damaged => {
             let text = "a read found blocks that no copy has as they were written: see status.integrity.damage";
-            pass.set_condition(CONDITION_INTACT, false, "Damaged", text);
+            pass.set_condition(CONDITION_INTACT, false, "Corrupted", text);
         }
         Some(verify) if verify.is_good() => pass.set_condition(CONDITION_INTACT, true, "Verified", ""),
         _ => {}
@@ -176,7 +176,7 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
     if let Some(verify) = ended(&now).filter(|verify| ended(&before).is_none_or(|before| before.id != verify.id)) {
         let severity = if verify.is_good() { Severity::Normal } else { Severity::Warning };
         let message = match verify.phase {
-            VerifyPhase::Refused => verify.message,
+            VerifyPhase::Rejected => verify.message,
             _ => format!(
                 "{} bytes were repaired, {} are lost, in {} copies differ",
                 verify.repaired, verify.lost, verify.undecided
@@ -184,10 +184,10 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
         };
         return Some(patch::event(old, severity, "Verified", message));
     }
-    let newest = now.damage.last().filter(|place| !before.damage.contains(place))?;
-    let Damage { replica, offset, length, .. } = newest;
+    let newest = now.corruptions.last().filter(|place| !before.corruptions.contains(place))?;
+    let Corruption { replica, offset, length, .. } = newest;
     let message = format!("{length} bytes at {offset} of copy {replica} were not as written");
-    Some(patch::event(old, Severity::Warning, "Damage", message))
+    Some(patch::event(old, Severity::Warning, "DataCorruption", message))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use addax_api::integrity::{DamageOutcome, VerifyRequest};
+use addax_api::integrity::{CorruptionOutcome, VerifyRequest};
 use addax_api::{ConditionStatus, condition};
 
 use super::*;
@@ -71,13 +71,13 @@ fn a_request_is_carried_out_once_and_goes_on_where_another_engine_was() {
     assert_eq!((none, verify(&refused).message.as_str()), (vec![], "no"));
     let (mut seen, asked) = step_at(&seen, 2);
     assert_eq!(asked, [call(size / 2)]);
-    let place = Damage { replica: "a".to_owned(), offset: 4096, length: 4096, outcome: DamageOutcome::Lost };
+    let place = Corruption { replica: "a".to_owned(), offset: 4096, length: 4096, outcome: CorruptionOutcome::Lost };
     let over = AgentIntegrity {
-        is_over: true,
+        finished: true,
         position: size,
         lost: 4096,
         damaged: true,
-        damage: vec![place.clone()],
+        corruptions: vec![place.clone()],
         ..going
     };
     tell(&mut seen, over);
@@ -86,8 +86,8 @@ fn a_request_is_carried_out_once_and_goes_on_where_another_engine_was() {
     let (done, status) = (verify(&seen), seen.volumes.get("v").unwrap().status.clone().unwrap());
     assert!(done.phase == VerifyPhase::Verified && !done.is_good() && done.ended_at == Some(Time(at(3))));
     let intact = condition::get(&status.conditions, CONDITION_INTACT).unwrap();
-    assert_eq!((intact.status, intact.reason.as_str()), (ConditionStatus::False, "Damaged"));
-    assert_eq!(status.integrity.unwrap().damage, [place]);
+    assert_eq!((intact.status, intact.reason.as_str()), (ConditionStatus::False, "Corrupted"));
+    assert_eq!(status.integrity.unwrap().corruptions, [place]);
     assert_eq!(step_at(&seen, 4).1, [], "a request is carried out once");
 }
 
@@ -104,8 +104,8 @@ fn attached_volumes_are_verified_when_the_interval_is_over() {
 
 #[test]
 fn places_are_remembered_once_and_the_oldest_go() {
-    let place = |offset| Damage { offset, ..Damage::default() };
-    let mut known: Vec<Damage> = (0..31).map(place).collect();
+    let place = |offset| Corruption { offset, ..Corruption::default() };
+    let mut known: Vec<Corruption> = (0..31).map(place).collect();
     remember(&mut known, &[place(3), place(40), place(41)]);
     assert_eq!((known.len(), known[0].offset, known[31].offset), (PLACES_MAX, 1, 41));
 }

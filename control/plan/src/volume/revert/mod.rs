@@ -59,23 +59,23 @@ pub(super) fn answer(pass: &mut Pass<'_>) {
     let mut revert = RevertStatus {
         id: request.id.clone(),
         snapshot: request.snapshot.clone(),
-        began_at: Some(Time(pass.now)),
+        started_at: Some(Time(pass.now)),
         ..RevertStatus::default()
     };
     let replaced = latest.map(|latest| latest.id.clone());
     match check(pass, &request) {
         Ok(uuid) => revert.snapshot_uuid = uuid,
         Err(why) => {
-            revert.phase = RevertPhase::Refused;
+            revert.phase = RevertPhase::Rejected;
             revert.ended_at = Some(Time(pass.now));
             revert.message = why;
         }
     }
     let status = pass.status();
     status.revert = Some(revert);
-    status.earlier_reverts.retain(|id| Some(id) != replaced.as_ref());
-    status.earlier_reverts.extend(replaced);
-    status.earlier_reverts.drain(..status.earlier_reverts.len().saturating_sub(EARLIER_REVERTS_MAX));
+    status.previous_reverts.retain(|id| Some(id) != replaced.as_ref());
+    status.previous_reverts.extend(replaced);
+    status.previous_reverts.drain(..status.previous_reverts.len().saturating_sub(EARLIER_REVERTS_MAX));
 }
 
 /// The UUID of the snapshot, or why there is no revert to it.
@@ -83,7 +83,7 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
     if let Some(until) = request.not_after.as_ref().filter(|until| until.0 < pass.now) {
         return Err(format!("notAfter is {}: the request was meant until then, ask again", until.0));
     }
-    if pass.old.status.as_ref().is_some_and(|status| status.earlier_reverts.contains(&request.id)) {
+    if pass.old.status.as_ref().is_some_and(|status| status.previous_reverts.contains(&request.id)) {
         return Err(format!("id {:?} was used by an earlier request; choose a new id to revert again", request.id));
     }
     if pass.old.is_deleting() {
@@ -201,7 +201,7 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
         }
         return None;
     }
-    let began = revert.began_at.clone().map_or(pass.now, |time| time.0);
+    let began = revert.started_at.clone().map_or(pass.now, |time| time.0);
     let due = patch::after(began, WITHIN_SECONDS);
     if due <= pass.now {
         let why = format!("not done within {WITHIN_SECONDS} s; {}", revert.message);
@@ -297,7 +297,7 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
     let (severity, reason) = match now {
         RevertPhase::Reverting => (Severity::Normal, "Reverting"),
         RevertPhase::Reverted => (Severity::Normal, "Reverted"),
-        RevertPhase::Refused => (Severity::Warning, "RevertRefused"),
+        RevertPhase::Rejected => (Severity::Warning, "RevertRejected"),
         RevertPhase::Failed => (Severity::Warning, "RevertFailed"),
     };
     let why = if revert.message.is_empty() { String::new() } else { format!(": {}", revert.message) };

@@ -147,7 +147,7 @@ fn what_speaks_against_it_refuses_it_for_good_and_says_what_is_allowed() {
     for (seen, why) in cases {
         let (seen, none) = step(&seen, 0);
         let answer = revert(&seen);
-        assert!(answer.phase == RevertPhase::Refused && answer.message.contains(why), "{why}: {answer:?}");
+        assert!(answer.phase == RevertPhase::Rejected && answer.message.contains(why), "{why}: {answer:?}");
         assert!(none.is_empty() && !tickets(&seen).contains(&TICKET.to_owned()));
         assert_eq!(revert(&step(&seen.with(attachment("v")), 1).0), answer, "it does not happen later by itself");
     }
@@ -161,7 +161,7 @@ fn a_request_from_an_old_manifest_is_not_carried_out_again() {
     let (second, _) = step(&request(first, "second", "missing"), 1);
     let (again, _) = step(&request(second, "first", "s"), 2);
     let answer = revert(&again);
-    assert!(answer.phase == RevertPhase::Refused && answer.message.contains("an earlier request"), "{answer:?}");
+    assert!(answer.phase == RevertPhase::Rejected && answer.message.contains("an earlier request"), "{answer:?}");
 }
 
 #[test]

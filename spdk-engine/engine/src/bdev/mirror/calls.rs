@@ -52,5 +52,5 @@ pub(super) fn told<T, E: Display>(answer: Option<Result<T, E>>) -> Result<T, Rpc
 /// Who is to do its part.
 pub(super) fn members(members: &[ReplicaId]) -> Value {
     let names: Vec<String> = members.iter().map(ToString::to_string).collect();
-    json!({ "members": names })
+    json!({ "in_sync": names })
 }

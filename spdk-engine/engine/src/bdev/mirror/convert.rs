@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::{
-    Checkpoint, Config, ConfigError, ConfigNumber, EngineInstance, Epoch, Head, HeadId, HostError, LastSnapshot,
+    Checkpoint, Config, ConfigError, ConfigNumber, EngineIncarnation, Epoch, Head, HeadId, HostError, LastSnapshot,
     LegError, Lineage, ReplicaId, SnapshotId, Tree, TreeVersion,
 };
 use nvme_wire::Status;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub struct ConfigJson {
     pub lineage: String,
     pub epoch: u64,
-    pub engine_instance: String,
+    pub engine_incarnation: String,
     pub config_number: u64,
     pub in_sync: Vec<String>,
     pub rebuilding: Vec<String>,
@@ -60,8 +60,8 @@ pub struct TreeJson {
     #[serde(default)]
     pub head: String,
     /// The snapshot that it began as.
-    #[serde(default, rename = "headOf")]
-    pub head_of: String,
+    #[serde(default, rename = "headParent")]
+    pub head_parent: String,
 }
 
 impl TreeJson {
@@ -72,7 +72,7 @@ impl TreeJson {
             last: last.map(|l| l.id.to_string()).unwrap_or_default(),
             replicas: last.map(|l| l.replicas.iter().map(ToString::to_string).collect()).unwrap_or_default(),
             head: tree.head.as_ref().map(|head| head.id.to_string()).unwrap_or_default(),
-            head_of: tree.head.as_ref().map(|head| head.of.to_string()).unwrap_or_default(),
+            head_parent: tree.head.as_ref().map(|head| head.of.to_string()).unwrap_or_default(),
         }
     }
 
@@ -84,7 +84,7 @@ impl TreeJson {
         };
         let head = match self.head.as_str() {
             "" => None,
-            id => Some(Head { id: HeadId::new(id)?, of: SnapshotId::new(&self.head_of)? }),
+            id => Some(Head { id: HeadId::new(id)?, of: SnapshotId::new(&self.head_parent)? }),
         };
         Ok(Tree { version: TreeVersion(self.version), last, head })
     }
@@ -98,7 +98,7 @@ impl ConfigJson {
         Self {
             lineage: config.lineage.to_string(),
             epoch: config.epoch.0,
-            engine_instance: config.engine_instance.to_string(),
+            engine_incarnation: config.engine_incarnation.to_string(),
             config_number: config.config_number.0,
             in_sync: names(&config.in_sync),
             rebuilding: names(&config.rebuilding),
@@ -122,7 +122,7 @@ impl ConfigJson {
         Ok(Config {
             lineage: Lineage::new(&self.lineage)?,
             epoch: Epoch(self.epoch),
-            engine_instance: EngineInstance::new(&self.engine_instance)?,
+            engine_incarnation: EngineIncarnation::new(&self.engine_incarnation)?,
             config_number: ConfigNumber(self.config_number),
             in_sync: names(&self.in_sync)?,
             rebuilding: names(&self.rebuilding)?,
@@ -180,7 +180,7 @@ mod tests {
         let json = ConfigJson {
             lineage: "l".into(),
             epoch: 3,
-            engine_instance: "e".into(),
+            engine_incarnation: "e".into(),
             config_number: 7,
             in_sync: vec!["a".into()],
             rebuilding: vec!["b".into()],
@@ -192,7 +192,7 @@ mod tests {
                 last: "s".into(),
                 replicas: vec!["a".into()],
                 head: "h".into(),
-                head_of: "t".into(),
+                head_parent: "t".into(),
             },
             checkpoints: [("a".into(), CheckpointJson { epoch: 3, sequence: 8 })].into(),
         };

@@ -45,7 +45,7 @@ pub(super) struct LegParams {
     pub(super) local: bool,
     /// Of the replica, when its disk has a volatile cache (rule 1).
     #[serde(default)]
-    pub(super) instance: String,
+    pub(super) boot_id: String,
     /// It may lack acknowledged writes; only in a mirror that is made.
     #[serde(default)]
     pub(super) changed: bool,

@@ -56,11 +56,11 @@ pub fn register(m: &mut Methods) {
     m.add("addax_mirror_get", When::Runtime, |app, p| async move { get(&app, p).await });
     m.add("addax_mirror_add_leg", When::Runtime, |app, p| async move { add_leg(&app, p).await });
     m.add("addax_mirror_remove_leg", When::Runtime, |app, p| async move { remove_leg(&app, p).await });
-    m.add("addax_mirror_set_instance", When::Runtime, |app, p| async move { set_instance(&app, p).await });
+    m.add("addax_mirror_set_boot_id", When::Runtime, |app, p| async move { set_instance(&app, p).await });
     m.add("addax_mirror_hosts_detached", When::Runtime, |app, p| async move { hosts_detached(&app, p).await });
-    m.add("addax_mirror_swap_answer", When::Runtime, |app, p| async move { swap_answer(&app, p).await });
+    m.add("addax_mirror_complete_update", When::Runtime, |app, p| async move { swap_answer(&app, p).await });
     m.add("addax_mirror_set_replica_count", When::Runtime, |app, p| async move { set_replica_count(&app, p).await });
-    m.add("addax_mirror_read_meta", When::Runtime, |app, p| async move { legs::read_meta(&app, p).await });
+    m.add("addax_mirror_read_metadata", When::Runtime, |app, p| async move { legs::read_meta(&app, p).await });
     m.add("addax_mirror_snapshot_begin", When::Runtime, |app, p| async move { snapshot::begin(&app, p).await });
     m.add("addax_mirror_snapshot_commit", When::Runtime, |app, p| async move { snapshot::commit(&app, p).await });
     m.add("addax_mirror_revert_begin", When::Runtime, |app, p| async move { revert::begin(&app, p).await });
@@ -186,10 +186,10 @@ struct Create {
     size_bytes: u64,
     config: ConfigJson,
     legs: Vec<LegParams>,
-    equalise_from: Option<String>,
+    resync_from: Option<String>,
     /// With legs that have meta areas: the regions in which members may differ, one bit each from the lowest bit of the
     /// first byte on, as base64.
-    inherited: Option<String>,
+    dirty_regions: Option<String>,
     /// Epoch of the last engine that may have served: region stamps are trusted on members whose superblock has it.
     served_epoch: Option<u64>,
     /// The volume was reverted since the stamps of some member were written: all regions are stamped anew.
@@ -292,11 +292,11 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
     let mut legs = Vec::new();
     for (index, leg) in request.legs.iter().enumerate() {
         let replica = ReplicaId::new(&leg.replica).map_err(|e| refuse(e.to_string()))?;
-        let legs::LegParams { local, ref instance, changed, rolled_back, .. } = *leg;
+        let legs::LegParams { local, boot_id: ref instance, changed, rolled_back, .. } = *leg;
         let (meta, instance) = (leg.meta_bdev_name.is_some(), instance.clone());
         legs.push(LegInit { leg: LegId(index as u32), replica, local, up: true, meta, instance, changed, rolled_back });
     }
-    let equalise_from = match &request.equalise_from {
+    let resync_from = match &request.resync_from {
         None => None,
         Some(name) => {
             let found = legs.iter().find(|l| l.replica.as_str() == name).map(|l| l.leg);
@@ -309,7 +309,7 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
         num_blocks: request.size_bytes / u64::from(request.block_size),
         config: request.config.parse(request.block_size).map_err(|e| refuse(e.to_string()))?,
         legs,
-        equalise_from,
+        resync_from,
         meta: meta_init(request)?,
         flushed: request.flushed,
         hosts_must_detach: request.hosts_must_detach,
@@ -319,12 +319,12 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
 
 /// What is inherited, in the layout of the volume's size.
 fn meta_init(request: &Create) -> Result<Option<MetaInit>, RpcError> {
-    let Some(text) = &request.inherited else { return Ok(None) };
+    let Some(text) = &request.dirty_regions else { return Ok(None) };
     let geometry = Geometry::for_volume(request.size_bytes / u64::from(request.block_size), request.block_size);
     let regions = geometry.map_err(|e| refuse(e.to_string()))?.regions();
-    let bytes = BASE64.decode(text).map_err(|error| refuse(format!("inherited is no base64: {error}")))?;
+    let bytes = BASE64.decode(text).map_err(|error| refuse(format!("dirty_regions is no base64: {error}")))?;
     let inherited = RegionBits::from_bytes(regions, &bytes);
-    let allowed = || refuse(format!("inherited has {} bytes: one bit for each of {regions} regions", bytes.len()));
+    let allowed = || refuse(format!("dirty_regions has {} bytes: one bit for each of {regions} regions", bytes.len()));
     let (inherited, served) = (inherited.ok_or_else(allowed)?, request.served_epoch.map(Epoch));
     let (reverted, outdated) = (request.reverted, request.outdated);
     Ok(Some(MetaInit { inherited, served, reverted, outdated }))
@@ -368,7 +368,7 @@ struct AddLeg {
     #[serde(default)]
     local: bool,
     #[serde(default)]
-    instance: String,
+    boot_id: String,
 }
 
 async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
@@ -385,7 +385,7 @@ async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
         bdev_name: request.bdev_name,
         meta_bdev_name: request.meta_bdev_name,
         local: request.local,
-        instance: request.instance,
+        boot_id: request.boot_id,
         changed: false,
         rolled_back: false,
     };
@@ -398,7 +398,7 @@ async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
     let added = app.core().call(mirror.home, move |core| -> Result<(), String> {
         let device = Table::find(core, &name).ok_or("the mirror is gone")?;
         let chans = entries.open(core).map_err(|e| e.to_string())?;
-        let added = device.add_leg(core, first, replica, (leg.local, leg.instance), chans);
+        let added = device.add_leg(core, first, replica, (leg.local, leg.boot_id), chans);
         added.then_some(()).ok_or_else(|| format!("the mirror has {} legs already", mirror_core::LEGS_MAX))
     });
     match added.await {
@@ -437,7 +437,7 @@ async fn drop_leg(app: &App, name: &str, replica: &str) -> Result<(), RpcError> 
 struct SetInstance {
     name: String,
     replica: String,
-    instance: String,
+    boot_id: String,
 }
 
 /// `addax_mirror_set_instance`: what the next session of a lost leg will find. Called before the promote that lets it in, so
@@ -445,7 +445,7 @@ struct SetInstance {
 async fn set_instance(app: &App, params: Option<Value>) -> RpcResult {
     let request: SetInstance = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
-    let SetInstance { name, replica, instance } = request;
+    let SetInstance { name, replica, boot_id: instance } = request;
     let told = app.core().call(mirror.home, move |core| {
         Table::find(core, &name).is_some_and(|device| device.set_instance(core, &replica, &instance))
     });
@@ -491,7 +491,7 @@ enum Outcome {
 #[serde(deny_unknown_fields)]
 struct SwapAnswer {
     name: String,
-    swap: u64,
+    update: u64,
     outcome: Outcome,
     config: Option<ConfigJson>,
 }
@@ -510,12 +510,12 @@ async fn swap_answer(app: &App, params: Option<Value>) -> RpcResult {
     };
     let name = request.name;
     let taken = app.core().call(mirror.home, move |core| {
-        Table::find(core, &name).is_some_and(|device| device.swap_answer(core, request.swap, outcome))
+        Table::find(core, &name).is_some_and(|device| device.swap_answer(core, request.update, outcome))
     });
     if taken.await == Some(true) {
         Ok(json!(true))
     } else {
-        Err(RpcError::new(-i64::from(libc::ENOENT), format!("swap {} is not waiting for an answer", request.swap)))
+        Err(RpcError::new(-i64::from(libc::ENOENT), format!("swap {} is not waiting for an answer", request.update)))
     }
 }
 

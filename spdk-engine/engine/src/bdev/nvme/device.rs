@@ -77,7 +77,7 @@ impl NvmeBdev {
 
     /// The namespace as the controller `id` has told of it, if that is a path.
     #[must_use]
-    pub fn namespace_at(&self, id: u64) -> Option<NamespaceInfo> {
+    pub fn nvme_address(&self, id: u64) -> Option<NamespaceInfo> {
         self.routes.get().list.iter().find(|route| route.shared.id == id).map(|route| route.namespace.clone())
     }
 

@@ -60,7 +60,7 @@ impl Ctrl {
         let id = self.shared.id;
         for (nsid, device) in present {
             match found.iter().find(|info| info.nsid == nsid) {
-                Some(info) if device.namespace_at(id).is_some_and(|known| info.is_same_medium(&known)) => {
+                Some(info) if device.nvme_address(id).is_some_and(|known| info.is_same_medium(&known)) => {
                     if device.update(self.core(), id, info) {
                         tracing::info!(bdev = device.name(), blocks = info.blocks, "resized");
                         self.app().registry().resized(device.name());

@@ -54,7 +54,7 @@ const REST_NS: Nanos = 10 * NANOS_PER_MS;
 
 /// Where the sockets of controllers are whose names are no absolute paths; the working directory unless it is set.
 #[derive(Debug, Default)]
-pub struct SocketFolder(pub RefCell<PathBuf>);
+pub struct SocketDir(pub RefCell<PathBuf>);
 
 #[derive(Default)]
 struct Controllers(RefCell<BTreeMap<String, Rc<Controller>>>);
@@ -182,7 +182,7 @@ async fn create(app: &App, config: Create) -> Result<Rc<Controller>, RpcError> {
     taken()?;
     let cores = frontend::cores(app, config.cpumask.as_deref())?;
     let tether = Tether::new(app, "vhost", &config.dev_name, config.readonly, &cores).await?;
-    let socket = app.module(SocketFolder::default).0.borrow().join(ctrlr);
+    let socket = app.module(SocketDir::default).0.borrow().join(ctrlr);
     let listen = || {
         listen_at_path(&socket).map_err(|error| {
             refusal(error.raw_os_error().unwrap_or(libc::EINVAL), format!("socket {}: {error}", socket.display()))

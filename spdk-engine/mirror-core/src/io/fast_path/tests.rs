@@ -8,7 +8,7 @@ use super::*;
 use crate::events::{Action, Input, LegError, MetaOp, Payload, SwapId, SwapOutcome};
 use crate::format::{Geometry, META_BLOCK_BYTES, RegionBits};
 use crate::{
-    Config, ConfigNumber, EngineInstance, Epoch, LegInit, Lineage, MetaInit, OpenParams, Options, ReplicaId,
+    Config, ConfigNumber, EngineIncarnation, Epoch, LegInit, Lineage, MetaInit, OpenParams, Options, ReplicaId,
     SnapshotId, VolumeId,
 };
 
@@ -71,7 +71,7 @@ fn params(bits: bool) -> OpenParams {
         config: Config {
             lineage: Lineage::new("l").unwrap(),
             epoch: Epoch(5),
-            engine_instance: EngineInstance::new("e").unwrap(),
+            engine_incarnation: EngineIncarnation::new("e").unwrap(),
             config_number: ConfigNumber(10),
             in_sync: (0..3).map(replica).collect(),
             rebuilding: std::collections::BTreeSet::new(),
@@ -82,7 +82,7 @@ fn params(bits: bool) -> OpenParams {
             checkpoints: Default::default(),
         },
         legs: (0..3).map(leg).collect(),
-        equalise_from: None,
+        resync_from: None,
         meta: bits.then(|| MetaInit {
             inherited: RegionBits::empty(regions),
             served: None,

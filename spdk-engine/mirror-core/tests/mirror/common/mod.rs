@@ -9,8 +9,8 @@ use mirror_core::MetaInit;
 use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, ReplicaState, Superblock, decode_bits};
 
 use mirror_core::{
-    Action, Config, ConfigNumber, ConfigVersion, DropReason, EngineInstance, Epoch, Event, ExpandError, HeadId, HostId,
-    HostResult, Input, IoId, LegError, LegId, LegInit, Lineage, MetaOp, Mirror, Nanos, Op, OpenParams, Options,
+    Action, Config, ConfigNumber, ConfigVersion, DropReason, EngineIncarnation, Epoch, Event, ExpandError, HeadId,
+    HostId, HostResult, Input, IoId, LegError, LegId, LegInit, Lineage, MetaOp, Mirror, Nanos, Op, OpenParams, Options,
     Payload, ReplicaId, RevertError, SnapshotError, SnapshotId, StopReason, SwapId, SwapOutcome, SwapReason,
     TreeVersion, VolumeId,
 };
@@ -55,7 +55,7 @@ pub fn config(in_sync: &[&str], rebuilding: &[&str], min: u32) -> Config {
     Config {
         lineage: Lineage::new("l").unwrap(),
         epoch: Epoch(5),
-        engine_instance: EngineInstance::new("e5").unwrap(),
+        engine_incarnation: EngineIncarnation::new("e5").unwrap(),
         config_number: ConfigNumber(10),
         in_sync: set(in_sync),
         rebuilding: set(rebuilding),
@@ -87,7 +87,7 @@ pub fn params(in_sync: &[&str], rebuilding: &[&str], min: u32) -> OpenParams {
         num_blocks: BLOCKS,
         config: config(in_sync, rebuilding, min),
         legs,
-        equalise_from: None,
+        resync_from: None,
         meta: None,
         flushed: true,
         hosts_must_detach: false,

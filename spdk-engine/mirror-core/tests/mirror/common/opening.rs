@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{MS, REGION, config, replica};
 use mirror_core::{
-    Config, EngineInstance, LegId, Lineage, MetaUnreadable, OpenAction, OpenError, OpenInput, OpenParams, OpenWaits,
+    Config, EngineIncarnation, LegId, Lineage, MetaUnreadable, OpenAction, OpenError, OpenInput, OpenParams, OpenWaits,
     Opener, OpenerParams, Options, PromoteError, RaisedInVain, ReplicaFacts, SwapId, SwapOutcome, VolumeId,
 };
 
@@ -33,10 +33,10 @@ impl Bench {
         let params = OpenerParams {
             volume: VolumeId::new("v").unwrap(),
             block_size: 512,
-            engine_instance: EngineInstance::new("e6").unwrap(),
+            engine_incarnation: EngineIncarnation::new("e6").unwrap(),
             lineage: Some(Lineage::new("l").unwrap()),
             local: [replica("b")].into(),
-            dead_engines: dead.iter().map(|e| EngineInstance::new(e).unwrap()).collect(),
+            dead_engines: dead.iter().map(|e| EngineIncarnation::new(e).unwrap()).collect(),
             in_vain,
             previous: None,
             options: Options { region_blocks: REGION, ..Options::default() },

@@ -106,9 +106,9 @@ impl Model {
             let in_sync = copies.clone().map(|(name, _)| name);
             let status = json!({
                 "ownerID": owner, "state": "detached", "robustness": "healthy",
-                "config": {"lineage": uuid(&[&volume]), "epoch": 0, "engineInstance": "", "configNumber": 1, "inSync": in_sync,
+                "config": {"lineage": uuid(&[&volume]), "epoch": 0, "engineIncarnation": "", "configNumber": 1, "inSync": in_sync,
                     "rebuilding": [], "minInSync": 1, "size": SIZE, "clean": true},
-                "conditions": holding(&[("Scheduled", "Scheduled"), ("Initialised", "Recorded"), ("Redundant", "Complete")]),
+                "conditions": holding(&[("Scheduled", "Scheduled"), ("Initialized", "Recorded"), ("Redundant", "Complete")]),
             });
             let spec = VolumeSpec::with_size(SIZE);
             self.put(
@@ -227,7 +227,7 @@ impl Model {
             ("volumes", volume, json!({"status": {"state": "attaching"}})),
             ("engines", &engine, json!({"metadata": of_volume(volume), "spec": spec})),
             ("engines", &engine, json!({"status": {"ownerID": node}})),
-            ("volumes", volume, json!({"status": {"config": {"epoch": 1, "engineInstance": id, "clean": null}}})),
+            ("volumes", volume, json!({"status": {"config": {"epoch": 1, "engineIncarnation": id, "clean": null}}})),
             ("engines", &engine, json!({ "status": runs })),
             ("volumes", volume, json!({"status": {"state": "attached", "currentNodeID": node, "endpoint": endpoint}})),
             ("volumeattachments", volume, json!({"status": {"tickets": {"t": {"satisfied": true}}}})),

@@ -54,7 +54,7 @@ fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
     scene.tell("the request that adds node-2's copy is on its way");
     // Whether the copy is added by another request or given up, the record is what the engine has.
     let settled = scene.wait_mirror("settled", |mirror| {
-        mirror["pending_swap"].is_null()
+        mirror["pending_update"].is_null()
             && mirror["config"]["config_number"].as_u64() > Some(number(&unsettled, "configNumber"))
     });
     scene.wait_writes(200);

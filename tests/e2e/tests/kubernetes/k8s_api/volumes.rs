@@ -240,7 +240,7 @@ pub fn changes() -> Vec<Step> {
 
 fn record(change: Value) -> Value {
     let mut record = json!({
-        "lineage": "l", "epoch": 2, "engineInstance": "e2", "configNumber": 5,
+        "lineage": "l", "epoch": 2, "engineIncarnation": "e2", "configNumber": 5,
         "inSync": ["a", "b"], "rebuilding": ["c"], "minInSync": 1, "size": 4 * MIB,
     });
     for (key, value) in change.as_object().unwrap() {
@@ -264,7 +264,7 @@ pub fn records() -> Vec<Step> {
         Step::bad("epoch above what JSON numbers hold", config(json!({"epoch": 9_007_199_254_740_992_i64}))),
         Step::bad("configNumber falls", config(json!({"configNumber": 4}))),
         Step::bad("size falls", config(json!({"size": 3 * MIB}))),
-        Step::bad("another engine with the same epoch", config(json!({"engineInstance": "e3"}))),
+        Step::bad("another engine with the same epoch", config(json!({"engineIncarnation": "e3"}))),
         Step::bad("inSync emptied", config(json!({"inSync": [], "configNumber": 6}))),
         Step::bad("inSync taken away", config(json!({"inSync": null, "configNumber": 6}))),
         Step::bad("inSync changed without a new number", config(json!({"inSync": ["a"]}))),
@@ -323,13 +323,13 @@ pub fn records() -> Vec<Step> {
         Step::good(
             "a new engine",
             config(json!({
-                "epoch": 3, "engineInstance": "e3", "inSync": ["a", "c"], "rebuilding": [], "configNumber": 8,
+                "epoch": 3, "engineIncarnation": "e3", "inSync": ["a", "c"], "rebuilding": [], "configNumber": 8,
             })),
         ),
         Step::good(
             "a new lineage",
             config(json!({
-                "epoch": 3, "engineInstance": "e3", "lineage": "m", "inSync": ["x"], "rebuilding": [], "configNumber": 9,
+                "epoch": 3, "engineIncarnation": "e3", "lineage": "m", "inSync": ["x"], "rebuilding": [], "configNumber": 9,
             })),
         ),
         Step::good("a condition, and the spec by the status path, which is dropped", {

@@ -6,7 +6,7 @@ firstDiskSize: ""
 settings: { node-down-pod-deletion-policy: both, node-down-out-of-service-taint: true, rebuild-bandwidth-cluster-limit: 1000000 }
 log: { filter: "info,addax_agent=debug", format: json, otlpEndpoint: "http://192.0.2.1:4317" }
 hosts: [store-1]
-agent: { updateStrategy: RollingUpdate, cores: "[2,3]", memoryMiB: 128, hugepages: true, diskFolders: [/mnt/a, /mnt/b] }
+agent: { updateStrategy: RollingUpdate, cores: "[2,3]", memoryMiB: 128, hugepages: true, diskDirs: [/mnt/a, /mnt/b] }
 csi: { snapshotMetadata: { tlsSecret: metadata, caCert: pem }, snapshots: true, groupSnapshots: true, frontend: nbd, hostKeys: false, secretNamespaces: [keys], maxVolumes: 50, ephemeralMaxSize: 10GiB }
 storageClass: { isDefault: true, reclaimPolicy: Retain, parameters: { numberOfReplicas: 2, checksums: true } }
 networkPolicy: { metricsFrom: [], extraEgress: [{ ports: [{ port: 4317 }] }] }

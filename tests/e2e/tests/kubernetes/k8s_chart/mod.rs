@@ -255,7 +255,7 @@ fn credentials_are_limited(site: &Site) {
             let files = TlsFiles::issued(&site.root(node).join("etc/addax/tls"));
             let agent = channel(&format!("{}:7450", NODES[0].1), Some(&files), Duration::from_secs(60)).unwrap();
             let (name, path) = ("disk-1".to_owned(), site.root("a").join("undeclared").display().to_string());
-            let image = pb::PutImageRequest { name: name.clone(), program: path.clone(), sha256: "a".repeat(64) };
+            let image = pb::PutImageRequest { name: name.clone(), binary: path.clone(), sha256: "a".repeat(64) };
             let disk = pb::PutDiskRequest { name, path, size_bytes: 1 << 30, create: true, ..Default::default() };
             let disk = pb::disks_client::DisksClient::new(agent.clone()).put_disk(disk).await.unwrap_err();
             let image = pb::data_planes_client::DataPlanesClient::new(agent).put_image(image).await.unwrap_err();

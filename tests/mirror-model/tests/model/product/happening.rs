@@ -1,7 +1,7 @@
 //! What can happen in a world, and what follows.
 
 use mirror_core::{
-    EngineInstance, Epoch, HostId, Input, LegError, LegId, Op, OpenInput, OpenWaits, Opener, OpenerParams,
+    EngineIncarnation, Epoch, HostId, Input, LegError, LegId, Op, OpenInput, OpenWaits, Opener, OpenerParams,
     PromoteError, ReplicaFacts, SwapId, SwapOutcome, VolumeId,
 };
 
@@ -141,7 +141,7 @@ impl World {
 
     fn start(&mut self, e: usize) {
         self.instances += 1;
-        let instance = EngineInstance::new(&format!("e{}", self.instances)).unwrap();
+        let instance = EngineIncarnation::new(&format!("e{}", self.instances)).unwrap();
         let waits = OpenWaits {
             promote_wait_ns: 0,
             retry_ns: 0,
@@ -153,7 +153,7 @@ impl World {
         let opener = Opener::new(OpenerParams {
             volume: VolumeId::new("v1").unwrap(),
             block_size: 512,
-            engine_instance: instance.clone(),
+            engine_incarnation: instance.clone(),
             lineage: None,
             local: [].into(),
             dead_engines: [].into(),

@@ -131,7 +131,7 @@ impl World {
                 Payload::Copy(slot) => process.copies[slot.0 as usize] = data,
                 Payload::Probe | Payload::None => {}
             }
-            let owns = self.record.epoch == process.epoch && self.record.engine_instance == process.instance;
+            let owns = self.record.epoch == process.epoch && self.record.engine_incarnation == process.instance;
             if owns && payload != Payload::Probe && !self.record.in_sync.contains(&replica_id(r)) {
                 self.fail(format!("r{r} is read from and is not in the recorded S"));
             }

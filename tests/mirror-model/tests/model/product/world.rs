@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, SUPERBLOCK_SLOTS, decode_bits, newest_superblock};
 use mirror_core::{
-    Config, ConfigNumber, ConfigVersion, EngineInstance, Epoch, HostId, Input, IoId, LegId, LegInit, Lineage, MetaInit,
-    Mirror, Op, OpenInput, OpenParams, Opener, Options, PlantedBug, ReplicaId, SwapId, VolumeId,
+    Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, HostId, Input, IoId, LegId, LegInit, Lineage,
+    MetaInit, Mirror, Op, OpenInput, OpenParams, Opener, Options, PlantedBug, ReplicaId, SwapId, VolumeId,
 };
 
 /// One step of time: longer than the lease, its margin and every other wait.
@@ -80,7 +80,7 @@ struct Leg {
 
 #[derive(Debug)]
 struct Process {
-    instance: EngineInstance,
+    instance: EngineIncarnation,
     epoch: Epoch,
     job: Job,
     legs: BTreeMap<LegId, Leg>,
@@ -93,7 +93,7 @@ struct Process {
 }
 
 impl Process {
-    fn new(instance: EngineInstance, epoch: Epoch, job: Job) -> Self {
+    fn new(instance: EngineIncarnation, epoch: Epoch, job: Job) -> Self {
         Self {
             instance,
             epoch,
@@ -161,7 +161,7 @@ struct MetaWrite {
 struct Replica {
     data: u64,
     epoch: Epoch,
-    instance: Option<EngineInstance>,
+    instance: Option<EngineIncarnation>,
     session: Option<(usize, LegId)>,
     disk: Option<DiskIo>,
     /// Superblocks and bits; empty when it keeps none.
@@ -239,12 +239,12 @@ impl std::fmt::Debug for Feed {
 impl World {
     /// An engine serves at epoch 1; members hold value 1, which was acknowledged, the others hold 0.
     pub fn new(bounds: Bounds) -> Self {
-        let instance = EngineInstance::new("e1").unwrap();
+        let instance = EngineIncarnation::new("e1").unwrap();
         let members: Vec<usize> = (0..bounds.members).collect();
         let record = Config {
             lineage: Lineage::new("l1").unwrap(),
             epoch: Epoch(1),
-            engine_instance: instance.clone(),
+            engine_incarnation: instance.clone(),
             config_number: ConfigNumber(1),
             in_sync: members.iter().map(|r| replica_id(*r)).collect(),
             rebuilding: [].into(),
@@ -298,7 +298,7 @@ impl World {
             num_blocks: 1,
             config: record,
             legs: legs.collect(),
-            equalise_from: None,
+            resync_from: None,
             flushed: true,
             hosts_must_detach: false,
             meta: bounds.bits.then(|| MetaInit {

@@ -438,15 +438,15 @@ impl Device {
                 let equal = rebuild.map_or(0, |r| r.equal);
                 json!({ "replica": leg.replica, "bdev_name": leg.chans.data.bdev().info().name,
                     "meta_bdev_name": leg.chans.meta.as_ref().map(|meta| meta.bdev().info().name),
-                    "instance": leg.next_instance.as_ref().unwrap_or(&leg.instance),
+                    "boot_id": leg.next_instance.as_ref().unwrap_or(&leg.instance),
                     "state": if lost { "lost" } else { leg.state }, "copied_blocks": copied, "total_blocks": total,
                     "skipped_blocks": skipped, "equal_blocks": equal })
             })
             .collect();
         json!({ "name": self.name, "state": self.state.get().word(),
             "config": ConfigJson::of(&status.config, self.block_size), "legs": legs,
-            "pending_swap": self.swap.borrow().as_ref().map(|p| p.value.clone()), "inflight": status.inflight,
-            "frozen": status.frozen, "equalising": status.equalising, "held_reads": status.held_reads,
+            "pending_update": self.swap.borrow().as_ref().map(|p| p.value.clone()), "inflight": status.inflight,
+            "frozen": status.frozen, "resyncing": status.resyncing, "held_reads": status.held_reads,
             "hosts_must_detach": status.hosts_must_detach, "integrity": self.describe_integrity(&status),
             "replica_count": status.replica_count.unwrap_or(0), "departures": self.departures.borrow().describe(),
             "inherited_regions": status.inherited_regions, "live_regions": status.live_regions,
@@ -537,8 +537,8 @@ impl Device {
                 core.complete(io, result.map_or_else(host_status, |()| Status::SUCCESS));
             }
             Action::Swap { swap, expect, next, reason } => {
-                let value = json!({ "swap": swap.0, "next": ConfigJson::of(&next, self.block_size),
-                    "expect_config_number": expect.config_number.0, "reason": format!("{reason:?}") });
+                let value = json!({ "update": swap.0, "next": ConfigJson::of(&next, self.block_size),
+                    "expect_config_number": expect.config_number.0, "reason": reason.as_str() });
                 self.ask_swap(core, swap, value);
             }
             Action::WakeAt { at } => self.wake_at(core, at),
@@ -548,7 +548,7 @@ impl Device {
             Action::Event(event) => self.tell(core, event),
             Action::Stopped { reason } => {
                 tracing::warn!(mirror = self.name, ?reason, "mirror stopped");
-                self.finish(core, State::Stopped, &format!("{reason:?}"));
+                self.finish(core, State::Stopped, reason.as_str());
             }
             Action::Closed => self.finish(core, State::Closed, "closed"),
             Action::ExpandDone { num_blocks, result } => self.expansions.borrow_mut().done(num_blocks, result),
@@ -663,7 +663,7 @@ impl Device {
             device.swap_answer(core, swap.0, SwapOutcome::Unknown);
         });
         let timer = core.after(SWAP_DEADLINE_NS, unknown);
-        self.event(core, "swap", value.clone());
+        self.event(core, "membership_update", value.clone());
         *self.swap.borrow_mut() = Some(PendingSwap { swap, value, timer });
     }
 
@@ -674,7 +674,7 @@ impl Device {
         self.count_rebuilds();
         tracing::warn!(mirror = self.name, replica = dropped.replica, ?reason, "leg dropped");
         self.departures.borrow_mut().record(&dropped.replica, reason, dropped.hung);
-        let fields = json!({ "replica": dropped.replica, "state": "out", "reason": format!("{reason:?}") });
+        let fields = json!({ "replica": dropped.replica, "state": "out", "reason": reason.as_str() });
         self.event(core, "leg", fields);
         let (name, replica) = (self.name.clone(), dropped.replica);
         core.post(CONTROL, move |core| super::leg_dropped(core, &name, &replica));
@@ -733,7 +733,7 @@ impl Device {
             other => {
                 tracing::info!(mirror = self.name, event = ?other, "mirror event");
                 drop(legs);
-                let state = json!({ "state": self.state.get().word(), "reason": format!("{other:?}") });
+                let state = json!({ "state": self.state.get().word(), "reason": other.as_str() });
                 return self.event(core, "mirror_state", state);
             }
         };

@@ -46,7 +46,7 @@ const PROGRESS_STEPS: u64 = 50;
 pub(super) struct Findings {
     /// Name of the latest scrub, and whether it came to the end.
     scrub: String,
-    is_over: bool,
+    finished: bool,
     told: u64,
     /// Something could not be repaired.
     damaged: bool,
@@ -156,7 +156,7 @@ impl Device {
     /// Begins to compare all of the volume, from a byte on.
     pub fn scrub_begin(self: &Rc<Self>, core: &Core, scrub: String, from_bytes: u64, bytes_per_s: u64) {
         let mut findings = self.findings.borrow_mut();
-        (findings.scrub, findings.is_over, findings.told) = (scrub, false, 0);
+        (findings.scrub, findings.finished, findings.told) = (scrub, false, 0);
         drop(findings);
         self.input(core, Input::ScrubBegin { from: from_bytes / u64::from(self.block_size), bytes_per_s });
         self.count_rebuilds();
@@ -171,7 +171,7 @@ impl Device {
     pub(super) fn scrubbed(&self, core: &Core) {
         let found = self.machine.borrow().status().scrub.pass;
         let mut findings = self.findings.borrow_mut();
-        findings.is_over = true;
+        findings.finished = true;
         findings.damaged = found.lost + found.undecided > 0;
         drop(findings);
         tracing::info!(mirror = self.name, ?found, "all of the volume was compared");
@@ -203,7 +203,7 @@ impl Device {
         );
         let place = json!({ "replica": replica, "offset": offset, "length": length, "outcome": outcome });
         self.findings.borrow_mut().note(place.clone(), result);
-        self.event(core, "rot", place);
+        self.event(core, "corruption", place);
     }
 
     /// What is known of the volume's integrity, for RPC answers.
@@ -217,9 +217,9 @@ impl Device {
         let without: Vec<&str> = status.without_sums.iter().filter_map(|l| legs.get(l)).map(|l| &*l.replica).collect();
         let (scrub, findings) = (&status.scrub, self.findings.borrow());
         json!({ "checksums": status.keeps_sums, "without_checksums": without, "scrubbing": scrub.running,
-            "position": scrub.next * block, "scrub": findings.scrub, "is_over": findings.is_over,
+            "position": scrub.next * block, "scrub": findings.scrub, "finished": findings.finished,
             "pass": found(scrub.pass), "all": found(scrub.all),
-            "damaged": findings.damaged, "places": findings.places })
+            "corrupted": findings.damaged, "corruptions": findings.places })
     }
 }
 

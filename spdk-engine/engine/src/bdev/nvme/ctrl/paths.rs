@@ -58,7 +58,7 @@ impl Ctrl {
         there.shutdown(core).await;
         let found = found?;
         let is_there = |ours: NamespaceInfo| found.iter().any(|theirs| theirs.is_same_medium(&ours));
-        if !self.bdevs.borrow().values().filter_map(|device| device.namespace_at(self.shared.id)).all(is_there) {
+        if !self.bdevs.borrow().values().filter_map(|device| device.nvme_address(self.shared.id)).all(is_there) {
             let allowed = "an address that serves the same namespaces is needed";
             return Err(HostError::Invalid { field: "traddr", value: address.to_string(), allowed });
         }
