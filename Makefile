@@ -1,5 +1,6 @@
 # `make help` lists the targets. CONTRIBUTING.md describes the test tiers.
 CARGO ?= cargo
+MDBOOK ?= mdbook
 TIER ?= fast
 JOBS ?= 3
 SECONDS ?= 60
@@ -21,7 +22,7 @@ OPTIMIZED = $(TARGET)/$(PROFILE)
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
 
-setup: ## Install what the tiers beyond the fast one need (Debian; needs root)
+setup: ## Install the tools that the slower test tiers need (Debian; needs root)
 	tests/setup.sh
 
 build: ## Build the three binaries into target/release (PROFILE=profiling keeps debug information; STATIC=1 links statically)
@@ -125,5 +126,6 @@ lint: ## Check formatting, Clippy, licenses, dependency sources and the generate
 fmt: ## Format the sources
 	$(CARGO) fmt --all
 
-docs: ## Build the API documentation into target/doc
+docs: ## Build the book into target/book (needs mdbook) and the Rust API documentation into target/doc
+	$(MDBOOK) build docs -d $(TARGET)/book
 	$(CARGO) doc --workspace --no-deps

@@ -1,4 +1,4 @@
-# What each value means and allows is in values.schema.json, and made from that, in docs/reference/chart.md.
+# values.schema.json describes and validates each value. docs/reference/chart.md is generated from it.
 image:
   registry: localhost
   tag: ""
@@ -34,7 +34,7 @@ agent:
   cores: ""
   memoryMiB: 64
   hugepages: false
-  diskFolders: []
+  diskDirs: []
   resources: { requests: { cpu: 250m, memory: 256Mi } }
 
 manager:

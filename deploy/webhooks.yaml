@@ -1,5 +1,5 @@
-# The cluster controller serves these webhooks, and keeps their `caBundle` up to date.
-# They are a convenience: when none answers, or these objects are deleted, all that the schemas allow is admitted.
+# The cluster controller serves these webhooks and keeps their `caBundle` up to date.
+# They are optional. If they are unavailable or deleted, the API server admits every object that the schemas allow.
 apiVersion: v1
 kind: Service
 metadata: { name: addax-webhook, namespace: addax-system }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Prints how many lines of `control/plan` its own tests run, without the lines of the tests, and fails below the goal.
+"""Prints the line coverage of `control/plan` by its own tests, excluding test code, and fails if it is below GOAL.
 
-Needs llvm-cov and llvm-profdata of the LLVM that `rustc -vV` names: in $LLVM_BIN, else rustup's component llvm-tools.
+Requires llvm-cov and llvm-profdata for the LLVM version that `rustc -vV` reports, from $LLVM_BIN or rustup's llvm-tools.
 """
 
 import json

@@ -1,5 +1,6 @@
 #!/bin/bash
-# follow.sh PAGE [HEADING]: runs the blocks of a page, or of one of its sections, that are marked `sh`: in one shell, as a reader would.
+# Usage: follow.sh PAGE [HEADING]
+# Runs the `sh` code blocks of a page, or of one of its sections, in a single shell.
 set -eu
 blocks=$(awk -v wanted="${2:-}" '
 	/^```/ { is_script = !is_block && $0 == "```sh"; is_block = !is_block; next }

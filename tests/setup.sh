@@ -1,6 +1,6 @@
 #!/bin/sh
-# Installs the programs that the tests start, from the distribution's packages. Does nothing when all are there.
-# Debian and its derivatives; needs root to install.
+# Installs the tools that the tests run from distribution packages, and does nothing if all are present.
+# Supports Debian and its derivatives. Installation requires root.
 set -eu
 
 missing=
@@ -32,7 +32,7 @@ need keyctl keyutils
 need cryptsetup cryptsetup-bin
 need mkfs.btrfs btrfs-progs
 need nbd-client nbd-client
-# The guest's shell must not need libraries, so another build of the same program will not do.
+# The guest's shell must be statically linked, so the regular busybox package is not sufficient.
 dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing busybox-static"
 
@@ -58,7 +58,7 @@ from_conda() {
 }
 from_conda helm kubernetes-helm=4.2
 from_conda kubectl 'kubernetes-client>=1.31'
-# Unpacked, not installed: the package of older releases would start a server.
+# Unpack the package instead of installing it, because on older releases it would start a server.
 if ! command -v promtool >/dev/null; then
 	folder=$(mktemp -d)
 	(cd "$folder" && { apt-get download -qq promtool || apt-get download -qq prometheus; } 2>/dev/null && dpkg-deb -x ./*.deb .)

@@ -1,5 +1,6 @@
 #!/bin/sh
-# package.sh PROGRAMS OUT: makes OUT/addax_VERSION_ARCHITECTURE.deb from the folder with the three programs.
+# Usage: package.sh BINARY_DIR OUT
+# Builds OUT/addax_VERSION_ARCHITECTURE.deb from the three binaries in BINARY_DIR.
 set -eu
 umask 022
 programs=$(realpath "$1") here=$(dirname "$(realpath "$0")")
@@ -21,12 +22,13 @@ for section in guide design reference; do
 done
 
 echo /etc/default/addax >root/DEBIAN/conffiles
-# Nothing is started, and nothing stopped: when volumes may pause is for the operator to say. Data is never removed.
+# The package never starts or stops services, because the operator decides when volumes may pause. It never removes
+# data.
 for script in postinst postrm; do
 	printf '#!/bin/sh\nset -e\n[ ! -d /run/systemd/system ] || systemctl daemon-reload\n' >"root/DEBIAN/$script"
 	chmod 755 "root/DEBIAN/$script"
 done
-# dpkg-shlibdeps wants to be in a source package.
+# dpkg-shlibdeps must run in a source package.
 touch debian/control
 cat >root/DEBIAN/control <<EOF
 Package: addax
@@ -39,8 +41,8 @@ Recommends: nvme-cli
 Section: admin
 Priority: optional
 Description: replicated block storage over NVMe/TCP
- Volumes are mirrored to several disks or machines, and outlive the loss of
- any of them. This has the command line, the programs of a node, and units
- that run them.
+ Addax mirrors volumes across disks or machines, so that they survive the loss
+ of any one of them. This package contains the command-line tool, the node
+ components and their systemd units.
 EOF
 dpkg-deb --root-owner-group --build root "$out"

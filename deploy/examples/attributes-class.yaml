@@ -1,4 +1,5 @@
-# Limits that a claim takes on while it is used, by its `spec.volumeAttributesClassName`. Needs Kubernetes 1.34.
+# QoS limits that you can apply to a PersistentVolumeClaim in use by setting its `spec.volumeAttributesClassName`.
+# Requires Kubernetes 1.34.
 apiVersion: storage.k8s.io/v1
 kind: VolumeAttributesClass
 metadata: { name: addax-limited }

@@ -1,4 +1,5 @@
-# What the chart adds where the cluster has VolumeSnapshots; for those who install by manifests.yaml.
+# The VolumeSnapshotClass that the chart creates if the cluster supports snapshots. Apply it if you install from
+# manifests.yaml.
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:

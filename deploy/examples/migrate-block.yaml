@@ -1,4 +1,5 @@
-# Copies the block device of the claim `first`, of any class, into the new claim `moved`. Nothing else may write to `first` meanwhile.
+# Copies the block device of the PersistentVolumeClaim `first`, of any StorageClass, to the new PVC `moved`. Stop all
+# writes to `first` before you apply this file.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: { name: moved }

@@ -1,4 +1,5 @@
-# Copies the files of the claim `first`, of any class, into the new claim `moved`. Nothing else may write to `first` meanwhile.
+# Copies the files of the PersistentVolumeClaim `first`, of any StorageClass, to the new PVC `moved`. Stop all writes to
+# `first` before you apply this file.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: { name: moved }
@@ -17,7 +18,8 @@ spec:
       containers:
         - name: copy
           image: docker.io/library/busybox:1.37
-          # Not `diff -r`: it fails on links to nowhere. Databases refuse a folder that they do not know, and e2fsck makes its own anew.
+          # Compare checksums, because `diff -r` fails on dangling symbolic links. Remove lost+found, because databases
+          # reject unknown directories; e2fsck recreates it when needed.
           command:
             - sh
             - -ec

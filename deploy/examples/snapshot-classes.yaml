@@ -1,4 +1,4 @@
-# Beside the chart's `addax`: the file system is not frozen, so a snapshot is what a power cut would have left.
+# An alternative to the chart's `addax` class that does not freeze the file system. Its snapshots are crash-consistent.
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata: { name: addax-unfrozen }

@@ -1,5 +1,5 @@
-# Classes beside the chart's `addax`. docs/guide/csi.md has all parameters.
-# For a database that replicates by itself: one copy, where the pod is.
+# Alternatives to the chart's `addax` StorageClass. See docs/guide/csi.md for all parameters.
+# For a database that replicates its own data: one replica, preferably on the pod's node.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: { name: addax-single }
@@ -11,7 +11,8 @@ parameters:
   dataLocality: best-effort
   csi.storage.k8s.io/fstype: xfs
 ---
-# A write is acknowledged by two copies at least, every read is checked, and the volume outlives its claim.
+# Acknowledges a write only when at least two replicas have it, verifies every read, and retains the volume after its
+# PVC is deleted.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: { name: addax-safe }
@@ -23,7 +24,7 @@ parameters:
   minInSync: "2"
   checksums: "true"
 ---
-# LUKS2, by the entry `passphrase` of the Secret `addax-passphrase` beside the claim.
+# Encrypts the volume with LUKS2, using the key `passphrase` of the Secret `addax-passphrase` in the PVC's namespace.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: { name: addax-encrypted }

@@ -3,16 +3,16 @@ rule_files: [alerts.yaml]
 tests:
   - interval: 1m
     input_series:
-      - { series: 'addax_volume_copies_in_sync{volume="v"}', values: 2x40 }
-      - { series: 'addax_volume_copies_wanted{volume="v"}', values: 3x40 }
+      - { series: 'addax_volume_replicas_in_sync{volume="v"}', values: 2x40 }
+      - { series: 'addax_volume_replicas_desired{volume="v"}', values: 3x40 }
     alert_rule_test:
       - { eval_time: 20m, alertname: AddaxVolumeDegraded }
       - eval_time: 35m
         alertname: AddaxVolumeDegraded
         exp_alerts:
           - exp_labels: { severity: warning, volume: v }
-            exp_annotations: { summary: Volume v has had too few copies for half an hour }
-  # The disks of a node that is down are no news.
+            exp_annotations: { summary: Volume v has been degraded for 30 minutes }
+  # The disks of a node that is down must not raise additional alerts.
   - interval: 1m
     input_series:
       - { series: 'addax_node_ready{node="up"}', values: 1x10 }
@@ -24,4 +24,4 @@ tests:
         alertname: AddaxDiskNotReady
         exp_alerts:
           - exp_labels: { severity: warning, node: up, disk: d }
-            exp_annotations: { summary: Disk d of node up cannot be used }
+            exp_annotations: { summary: Disk d of node up is not ready }

@@ -1,4 +1,4 @@
-# Alerts for Prometheus on the metrics of docs/reference/metrics.md. Load it as a rule file.
+# Prometheus alerting rules for the metrics in docs/reference/metrics.md. Load this file as a rule file.
 groups:
   - name: addax
     rules:
@@ -7,40 +7,40 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "No good copy of volume {{ $labels.volume }} can be reached"
-          description: "`addax volume events {{ $labels.volume }}` says what has happened; docs/guide/recovery.md what can be done."
-      - alert: AddaxVolumeHeld
+          summary: "Volume {{ $labels.volume }} has no reachable in-sync replica"
+          description: "Run `addax volume events {{ $labels.volume }}` to find the cause, and see docs/guide/recovery.md."
+      - alert: AddaxVolumeRecoveryHold
         expr: addax_volume_recovery_hold == 1
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "The record of volume {{ $labels.volume }} is in doubt, and nothing is opened"
+          summary: "Volume {{ $labels.volume }} is on hold because its membership record may be stale"
       - alert: AddaxVolumeDegraded
         expr: >-
-          addax_volume_copies_in_sync < addax_volume_copies_wanted
+          addax_volume_replicas_in_sync < addax_volume_replicas_desired
           or on (volume) addax_volume_robustness{robustness="degraded"} == 1
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "Volume {{ $labels.volume }} has had too few copies for half an hour"
+          summary: "Volume {{ $labels.volume }} has been degraded for 30 minutes"
       - alert: AddaxDiskNotReady
         expr: addax_disk_ready == 0 and on (node) addax_node_ready == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} cannot be used"
+          summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} is not ready"
       - alert: AddaxDiskFull
         expr: addax_disk_available_bytes < 0.1 * addax_disk_capacity_bytes
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Less than a tenth of disk {{ $labels.disk }} of node {{ $labels.node }} is free"
+          summary: "Disk {{ $labels.disk }} of node {{ $labels.node }} has less than 10% free space"
       - alert: AddaxNodeNotReady
         expr: addax_node_ready == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Manager or agent of node {{ $labels.node }} do not answer"
+          summary: "The manager or agent of node {{ $labels.node }} is not responding"
       - alert: AddaxRecurringJobFailed
         expr: addax_recurring_job_failed == 1
         for: 5m
@@ -51,10 +51,10 @@ groups:
         expr: increase(addax_volume_io_errors_total[5m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "Commands to volume {{ $labels.volume }} have failed"
+          summary: "Volume {{ $labels.volume }} has returned I/O errors"
       - alert: AddaxReplicaSlow
         expr: histogram_quantile(0.99, sum by (le, volume, replica) (rate(addax_replica_io_seconds_bucket[5m]))) > 0.5
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Copy {{ $labels.replica }} holds volume {{ $labels.volume }} up"
+          summary: "Replica {{ $labels.replica }} of volume {{ $labels.volume }} has a p99 latency above 500 ms"

@@ -1,18 +1,18 @@
-{{/* Names are fixed: programs find each other's objects by them, and a cluster has one Addax. */}}
+{{/* Object names are fixed, because components look objects up by name and a cluster has only one Addax installation. */}}
 
-{{/* Metadata of an object of the namespace, by its name. */}}
+{{/* Metadata of a namespaced object. Takes the object's name. */}}
 {{- define "addax.metadata" -}}
 name: {{ . }}
 namespace: addax-system
 labels: { app.kubernetes.io/part-of: addax }
 {{- end }}
 
-{{/* Labels of pods, by the name of their workload. */}}
+{{/* Pod labels. Takes the name of the workload. */}}
 {{- define "addax.podLabels" -}}
 { app.kubernetes.io/name: {{ . }}, app.kubernetes.io/part-of: addax }
 {{- end }}
 
-{{/* Takes the root and the image's name. */}}
+{{/* Image and pull policy. Takes the root context and the image name. */}}
 {{- define "addax.image" -}}
 {{- $root := first . -}}
 image: "{{ $root.Values.image.registry }}/{{ last . }}:{{ $root.Values.image.tag | default $root.Chart.AppVersion }}"
@@ -23,7 +23,7 @@ imagePullPolicy: {{ $root.Values.image.pullPolicy }}
 imagePullSecrets: [{{ range .Values.image.pullSecrets }}{ name: {{ quote . }} }, {{ end }}]
 {{- end }}
 
-{{/* Takes the root, and `nodes` or `controllers` of the values. */}}
+{{/* Pod placement. Takes the root context and either `.Values.nodes` or `.Values.controllers`. */}}
 {{- define "addax.placement" -}}
 nodeSelector: {{ toJson (last .).selector }}
 tolerations: {{ toJson (last .).tolerations }}
@@ -34,7 +34,7 @@ priorityClassName: {{ quote (last .).priorityClassName }}
 {{ include "addax.pullSecrets" (first .) }}
 {{- end }}
 
-{{/* Of a container that needs nothing of its node: Kubernetes' standard "restricted", and no file to write. */}}
+{{/* Security context of an unprivileged container: the "restricted" Pod Security Standard and a read-only root file system. */}}
 {{- define "addax.restricted" -}}
 securityContext:
   runAsNonRoot: true
@@ -57,7 +57,7 @@ securityContext:
 - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
 {{- end }}
 
-{{/* What manager and agent are both told. */}}
+{{/* Arguments common to the manager and the agent. */}}
 {{- define "addax.nodeArgs" -}}
 - --node=$(NODE_NAME)
 - --address=$(HOST_IP):{{ .Values.ports.agent }}
@@ -88,7 +88,7 @@ securityContext:
   expression: "['labels', 'ownerReferences'].all(field, object.metadata[?field] == oldObject.metadata[?field])"
 {{- end }}
 
-{{/* "true" or nothing. Takes the root, a choice, and the API that `auto` asks for. */}}
+{{/* Returns "true" or an empty string. Takes the root context, a true/false/auto value, and the API that `auto` checks for. */}}
 {{- define "addax.chosen" -}}
 {{- $choice := toString (index . 1) -}}
 {{- if or (eq $choice "true") (and (eq $choice "auto") ((first .).Capabilities.APIVersions.Has (last .))) }}true{{ end -}}
@@ -102,7 +102,7 @@ securityContext:
 {{ include "addax.chosen" (list . .Values.csi.groupSnapshots "groupsnapshot.storage.k8s.io/v1") }}
 {{- end }}
 
-{{/* A service account, bound to the Role of its name. */}}
+{{/* A service account, bound to the Role of the same name. */}}
 {{- define "addax.account" -}}
 apiVersion: v1
 kind: ServiceAccount
@@ -115,7 +115,7 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ . }} }
 subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
 {{- end }}
 
-{{/* Binds a service account to the ClusterRole of its name. */}}
+{{/* Binds a service account to the ClusterRole of the same name. */}}
 {{- define "addax.clusterBinding" -}}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -124,7 +124,7 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ . }}
 subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
 {{- end }}
 
-{{/* Takes the root, a key of `sidecars`, and more arguments. */}}
+{{/* A sidecar container. Takes the root context, a key of `sidecars`, and additional arguments. */}}
 {{- define "addax.sidecar" -}}
 {{- $root := first . -}}
 - name: {{ index . 1 | kebabcase }}
@@ -134,7 +134,7 @@ subjects: [{ kind: ServiceAccount, name: {{ . }}, namespace: addax-system }]
   resources: {{ toJson $root.Values.csi.resources }}
 {{- end }}
 
-{{/* A map with its values as strings; `quote` alone would write a million as 1e+06. */}}
+{{/* Renders a map with string values. `quote` alone would render one million as 1e+06. */}}
 {{- define "addax.texts" -}}
 { {{- range $key, $value := . }} {{ quote $key }}: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }},{{ end }} }
 {{- end }}

@@ -25,17 +25,17 @@ spec:
     spec:
       serviceAccountName: addax-agent
       {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
-      # Hosts and other nodes must find a new pod's volumes at the address of the old one.
+      # Hosts and other nodes must reach the volumes at the same address after the pod is replaced.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      # A new pod must see whether the data plane of the old one is really gone, before it starts another beside it.
+      # A new pod must verify that the previous pod's data plane has exited before it starts another one.
       hostPID: true
       containers:
         - name: agent
           {{- include "addax.image" (list . "addax-node") | nindent 10 }}
           args:
             - agent
-            - --keep
+            - --supervise
             {{- include "addax.nodeArgs" . | nindent 12 }}
             - --tls-dir={{ .Values.stateDir }}/tls
             - --memory-mib={{ .Values.agent.memoryMiB }}
@@ -46,30 +46,30 @@ spec:
             - --hugepages
             {{- end }}
           env: {{- include "addax.env" . | nindent 12 }}
-          # It opens the node's block devices, uses io_uring (which the runtimes' seccomp profiles refuse), locks its buffers
-          # in memory, and trims file systems.
+          # The agent and its data plane open the node's block devices, use io_uring (which default seccomp profiles
+          # block), lock buffers in memory, and trim file systems.
           securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
           {{- $resources := deepCopy .Values.agent.resources }}
           {{- if .Values.agent.hugepages }}
           {{- $resources = merge $resources (dict "limits" (dict "hugepages-2Mi" (printf "%vMi" .Values.agent.memoryMiB))) }}
           {{- end }}
           resources: {{ toJson $resources }}
-          # No probe of liveness: its failure would kill a data plane that serves.
+          # There is no liveness probe, because a failed probe would kill a data plane that is serving I/O.
           readinessProbe: { tcpSocket: { port: {{ .Values.ports.agent }} } }
           volumeMounts:
             {{- include "addax.tokenMount" . | nindent 12 }}
             - { name: state, mountPath: {{ quote .Values.stateDir }} }
             - { name: dev, mountPath: /dev }
             - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: HostToContainer }
-            {{- range $place, $folder := .Values.agent.diskFolders }}
+            {{- range $place, $folder := .Values.agent.diskDirs }}
             - { name: disks-{{ $place }}, mountPath: {{ quote $folder }}, mountPropagation: HostToContainer }
             {{- end }}
       volumes:
         {{- include "addax.tokenVolume" . | nindent 8 }}
         - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
-        # Where the file systems are that it trims.
+        # Contains the mounted file systems that the agent trims.
         - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }
-        {{- range $place, $folder := .Values.agent.diskFolders }}
+        {{- range $place, $folder := .Values.agent.diskDirs }}
         - { name: disks-{{ $place }}, hostPath: { path: {{ quote $folder }}, type: DirectoryOrCreate } }
         {{- end }}

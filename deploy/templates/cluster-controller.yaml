@@ -64,7 +64,7 @@ spec:
 ---
 {{ .Files.Get "webhooks.yaml" }}
 ---
-# A guard: the pod that a drain may not evict while its node is needed.
+# A guard pod, which a drain cannot evict while its node is still needed.
 apiVersion: v1
 kind: PodTemplate
 metadata: {{- include "addax.metadata" "addax-guard" | nindent 2 }}
@@ -80,5 +80,5 @@ template:
       - name: guard
         image: {{ .Values.sidecars.pause }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}
-        # It does nothing.
+        # The container only sleeps.
         {{- include "addax.restricted" . | nindent 8 }}

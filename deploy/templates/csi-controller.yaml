@@ -28,12 +28,12 @@ rules:
   {{- end }}
   # The registrations of the node plugins.
   - { apiGroups: [""], resources: [configmaps], verbs: [get] }
-  # The sidecars' elections.
+  # Leader election of the sidecars.
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
 ---
 {{ include "addax.clusterBinding" "addax-csi-controller" }}
 ---
-# What the sidecars need. Secrets of other namespaces are read by kubelets alone.
+# Permissions of the sidecars. Only kubelets read Secrets in other namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: addax-csi-controller }
@@ -46,7 +46,7 @@ rules:
   - { apiGroups: [storage.k8s.io], resources: [csinodes, storageclasses, volumeattributesclasses], verbs: [get, list, watch] }
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch] }
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments/status], verbs: [patch] }
-  # The provisioner looks at these two whether or not there is a snapshotter.
+  # The provisioner watches these two kinds even if the snapshotter is disabled.
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update] }
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list] }
   {{- if $metadata }}
@@ -85,7 +85,8 @@ spec:
       {{- if $metadata }}
       securityContext: { fsGroup: 65532 }
       {{- end }}
-      # They speak to the API server and to each other; only for the metadata of snapshots also to agents and to backups.
+      # The containers connect only to the API server and to each other. Snapshot metadata also involves agents and
+      # backup clients.
       containers:
         - name: driver
           {{- include "addax.image" (list . "addax") | nindent 10 }}
@@ -93,7 +94,7 @@ spec:
           env: {{- include "addax.env" . | nindent 12 }}
           {{- include "addax.restricted" . | nindent 10 }}
           resources: {{ toJson .Values.csi.resources }}
-          # Another container answers, whose image may still be on its way.
+          # The livenessprobe sidecar serves this endpoint, and its image may still be downloading.
           startupProbe: { httpGet: { path: /healthz, port: 9809 }, timeoutSeconds: 15, failureThreshold: 60 }
           livenessProbe: { httpGet: { path: /healthz, port: 9809 }, periodSeconds: 20, timeoutSeconds: 15, failureThreshold: 6 }
           volumeMounts:
@@ -102,7 +103,7 @@ spec:
             - { name: tls, mountPath: /etc/addax/tls }
             {{- include "addax.tokenMount" . | nindent 12 }}
             {{- end }}
-        {{- /* The driver waits 100 s at most before it says what for. */}}
+        {{- /* The timeout exceeds the 100 s after which the driver reports what it is waiting for. */}}
         {{- $leads := list "--timeout=120s" "--leader-election" }}
         {{- range $name, $thirds := dict "lease-duration" 3 "renew-deadline" 2 "retry-period" 1 }}
         {{- $leads = append $leads (printf "--leader-election-%s=%ds" $name (div (mul $.Values.csi.leaseSeconds $thirds) 3)) }}

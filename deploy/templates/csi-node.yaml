@@ -26,7 +26,7 @@ spec:
     spec:
       serviceAccountName: addax-csi-node
       {{- include "addax.placement" (list . .Values.nodes) | nindent 6 }}
-      # The kernel's connections live in the network of whoever has asked for them, and must outlive this pod.
+      # Kernel connections belong to the network namespace of the process that created them, and must outlive this pod.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       containers:
@@ -51,12 +51,12 @@ spec:
             {{- end }}
           env:
             {{- include "addax.env" . | nindent 12 }}
-            # The node's udev cannot answer a program that is in another IPC namespace.
+            # The node's udev cannot signal a process in another IPC namespace.
             - { name: DM_DISABLE_UDEV, value: "1" }
-          # It loads modules, connects controllers, formats devices and mounts them for the kubelet.
+          # The plugin loads kernel modules, connects NVMe controllers, formats devices and mounts them for the kubelet.
           securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
           resources: {{ toJson .Values.csi.resources }}
-          # Another container answers, whose image may still be on its way.
+          # The livenessprobe sidecar serves this endpoint, and its image may still be downloading.
           startupProbe: { httpGet: { host: 127.0.0.1, path: /healthz, port: {{ .Values.ports.nodeHealth }} }, timeoutSeconds: 15, failureThreshold: 60 }
           livenessProbe:
             httpGet: { host: 127.0.0.1, path: /healthz, port: {{ .Values.ports.nodeHealth }} }
@@ -73,14 +73,14 @@ spec:
             - { name: modules, mountPath: /lib/modules, readOnly: true }
             - { name: run, mountPath: /run }
         {{- include "addax.sidecar" (list . "registrar" (printf "--kubelet-registration-path=%s/csi.sock" $plugin) "--timeout=30s") | nindent 8 }}
-          # Root, since the sockets and their folders are root's; without any of its capabilities.
+          # Runs as root, without capabilities, because root owns the sockets and their directories.
           securityContext: &bare-root
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
             seccompProfile: { type: RuntimeDefault }
-            # SELinux lets no ordinary container reach the socket of a privileged one.
+            # SELinux denies ordinary containers access to the socket of a privileged container.
             seLinuxOptions: { type: spc_t }
           volumeMounts: [{ name: socket, mountPath: /csi }, { name: registration, mountPath: /registration }]
         {{- include "addax.sidecar" (list . "livenessprobe" (printf "--http-endpoint=127.0.0.1:%v" .Values.ports.nodeHealth) "--probe-timeout=10s") | nindent 8 }}
@@ -91,10 +91,10 @@ spec:
         - { name: socket, hostPath: { path: {{ quote $plugin }}, type: DirectoryOrCreate } }
         - { name: registration, hostPath: { path: "{{ .Values.kubeletDir }}/plugins_registry", type: Directory } }
         - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }
-        # Its own state, and the sockets of volumes that are reached by NBD.
+        # Contains the plugin's state and the sockets of NBD volumes.
         - { name: state, hostPath: { path: {{ quote .Values.stateDir }}, type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
         - { name: sys, hostPath: { path: /sys, type: Directory } }
         - { name: modules, hostPath: { path: /lib/modules } }
-        # For the locks of cryptsetup and mount.
+        # Contains the lock files of cryptsetup and mount.
         - { name: run, emptyDir: { medium: Memory } }

@@ -9,7 +9,7 @@ rules:
   - { apiGroups: [addax.io], resources: {{ toJson $all }}, verbs: [get, list, watch, patch, delete] }
   - { apiGroups: [addax.io], resources: {{ toJson $made }}, verbs: [create] }
   - { apiGroups: [addax.io], resources: [{{ join "/status, " $all }}/status], verbs: [patch] }
-  # Where the API server asks who may name an owner.
+  # Required to set owner references if the API server enforces owner reference permissions.
   - { apiGroups: [addax.io], resources: [nodes/finalizers, volumes/finalizers], verbs: [update] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
@@ -59,7 +59,8 @@ spec:
             {{- end }}
           env: {{- include "addax.env" . | nindent 12 }}
           ports: [{ name: metrics, containerPort: 9808 }]
-          # It speaks to the API server and to agents; --dir only tells it where the first disk is to be.
+          # The manager only connects to the API server and to agents. It uses --dir only as the location of the first
+          # disk.
           {{- include "addax.restricted" . | nindent 10 }}
           resources: {{ toJson .Values.manager.resources }}
           readinessProbe: { tcpSocket: { port: metrics } }

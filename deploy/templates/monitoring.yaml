@@ -1,5 +1,5 @@
 {{- $labels := merge (dict "app.kubernetes.io/part-of" "addax") .Values.monitoring.labels -}}
-# Without an address of its own: each manager tells of other objects, so all have to be asked.
+# The Service is headless, because each manager reports on different objects and all must be scraped.
 apiVersion: v1
 kind: Service
 metadata: {{- include "addax.metadata" "addax-metrics" | nindent 2 }}
@@ -14,7 +14,7 @@ kind: ServiceMonitor
 metadata: { name: addax, namespace: addax-system, labels: {{ toJson $labels }} }
 spec:
   selector: { matchLabels: { app.kubernetes.io/part-of: addax } }
-  # `node` is the node that a metric is about, not the one that tells it.
+  # The `node` label is the node that a metric describes, not the node that reports it.
   endpoints:
     - port: metrics
       honorLabels: true

@@ -1,6 +1,7 @@
 {{- with .Values.networkPolicy }}
 {{- if .create -}}
-# Agents and node plugins are on the nodes' own network, which policies do not cover: docs/guide/install.md names their ports.
+# Agents and node plugins use the host network, which NetworkPolicies do not cover. docs/guide/install.md lists their
+# ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {{- include "addax.metadata" "addax" | nindent 2 }}

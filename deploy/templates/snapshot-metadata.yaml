@@ -22,7 +22,7 @@ metadata: {{- include "addax.metadata" "addax-snapshot-metadata" | nindent 2 }}
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
   policyTypes: [Ingress, Egress]
-  # Callers prove themselves by tokens.
+  # Clients authenticate with tokens.
   ingress: [{ ports: [{ port: metadata }] }]
   egress: [{ ports: [{ port: {{ $.Values.ports.agent }} }] }]
 {{- end }}

@@ -1,5 +1,5 @@
 #!/bin/sh
-# fio's own NBD client on an export of an engine: needs nothing of the kernel, and no rights. See README.md.
+# Runs fio's NBD client against an engine's export. Requires no kernel support and no privileges. See README.md.
 # shellcheck source=rig.inc.sh
 . "$(dirname "$0")/rig.inc.sh"
 

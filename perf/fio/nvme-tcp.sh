@@ -1,5 +1,6 @@
 #!/bin/sh
-# fio on the kernel's NVMe/TCP driver: connected to NQN at ADDRESS and PORT, else to an engine on this machine. Needs root. See README.md.
+# Runs fio on the kernel's NVMe/TCP driver, connected to NQN at ADDRESS and PORT, or by default to a local engine.
+# Requires root. See README.md.
 # shellcheck source=rig.inc.sh
 . "$(dirname "$0")/rig.inc.sh"
 
@@ -40,7 +41,7 @@ fi
 # shellcheck disable=SC2086  # a list of words
 nvme connect "$@" ${CONNECT:-} >&2 || fail "cannot connect to $NQN; a host that has keys needs DHCHAP_SECRET_FILE"
 at_end "nvme disconnect -n '$NQN' >&2"
-# Linux shows the keys of a controller to all users.
+# Linux makes a controller's keys readable by all users.
 [ -z "${DHCHAP_SECRET_FILE:-}" ] || chmod go= /sys/class/nvme/*/dhchap_*secret
 await find_device
 measure "filename=$device"

@@ -1,7 +1,7 @@
-# What the rigs share; see README.md. Read by them, not a rig of its own. Needs only a POSIX shell, socat and fio.
+# Shared functions that the benchmark scripts source; see README.md. Requires only a POSIX shell, socat and fio.
 # shellcheck shell=sh
 set -eu
-# The rigs run scripts from the results directory as root.
+# The benchmarks run scripts from the results directory as root.
 umask go-w
 here=$(cd "$(dirname "$0")" && pwd)
 jobs=${*:-latency iops bandwidth mixed}
@@ -20,12 +20,12 @@ need() {
 	for program; do command -v "$program" >/dev/null || fail "$program is not installed"; done
 }
 
-# A command for the end, before those that were given earlier.
+# Registers a cleanup command. Cleanup commands run in reverse order.
 at_end() {
 	undo="$1; $undo"
 }
 
-# Repeats a command until it succeeds, for a minute.
+# Retries a command until it succeeds, for up to a minute.
 await() {
 	tries=0
 	until "$@" 2>/dev/null; do
@@ -34,18 +34,18 @@ await() {
 	done
 }
 
-# rpc METHOD PARAMS: leaves the answer in $answer.
+# rpc METHOD PARAMS: stores the response in $answer.
 rpc() {
 	answer=$(printf '{"jsonrpc":"2.0","id":1,"method":"%s","params":%s}' "$1" "$2" | socat -t 120 - "UNIX:$RPC")
 	case $answer in *'"result"'*) ;; *) fail "$1: $answer" ;; esac
 }
 
-# A text of the last answer, by its name.
+# Prints the named string field of the last response.
 told() {
 	echo "$answer" | sed -n "s/.*\"$1\": *\"\([^\"]*\)\".*/\1/p"
 }
 
-# Sees to it that there is an engine at $RPC with the device $BDEV.
+# Ensures that an engine with the device $BDEV listens at $RPC.
 engine() {
 	need socat
 	if [ -n "${RPC:-}" ]; then
@@ -65,11 +65,11 @@ engine() {
 	fi
 }
 
-# prepare DEVICE [ENGINE]: the job files as they will be run, and the script that runs them, in the folder of the results.
+# prepare DEVICE [ENGINE]: writes the final job files, and a script that runs them, to the results directory.
 prepare() {
 	sed -e "s|^filename=.*|$1|" -e "s/^ioengine=.*/ioengine=${2:-io_uring}/" -e "s/^runtime=.*/runtime=${RUNTIME:-30}/" \
 		-e "s/^ramp_time=.*/ramp_time=${RAMP:-5}/" "$here/common.inc" >"$out/common.inc"
-	# A thin device answers reads of what was never written from nothing.
+	# Fill the device first, because a thin device serves unwritten blocks without reading the disk.
 	echo "set -e" >"$out/run"
 	for job in fill $jobs; do
 		cp "$here/$job.fio" "$out"
@@ -77,7 +77,7 @@ prepare() {
 	done
 }
 
-# One line for each job and direction, from fio's terse format.
+# Prints one line per job and direction from fio's terse output.
 summarize() {
 	for job in $jobs; do grep '^3;' "$out/$job.txt"; done | awk -F';' '
 		function time(field) { sub(/.*=/, "", field); return field }
@@ -89,7 +89,7 @@ summarize() {
 	echo "results: $out" >&2
 }
 
-# Runs the jobs on this machine; arguments as for prepare.
+# Runs the jobs on this machine. Takes the same arguments as prepare.
 measure() {
 	prepare "$@"
 	(cd "$out" && sh run) || fail "fio has failed; see $out"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# fio on a ublk device of an engine on this machine. Needs root and Linux 6.5. See README.md.
+# Runs fio on a ublk device of a local engine. Requires root and Linux 6.5. See README.md.
 # shellcheck source=rig.inc.sh
 . "$(dirname "$0")/rig.inc.sh"
 

@@ -1,6 +1,6 @@
 #!/bin/sh
-# fio in a QEMU guest on a vhost-user-blk disk of an engine on this machine (x86-64). The guest is made here and now, of this machine's
-# kernel, BusyBox and fio, and hands its results back on a second disk. See README.md.
+# Runs fio in a QEMU guest on a vhost-user-blk disk of a local engine (x86-64). The guest is built from this machine's
+# kernel, BusyBox and fio, and returns its results on a second disk. See README.md.
 # shellcheck source=rig.inc.sh
 . "$(dirname "$0")/rig.inc.sh"
 
@@ -20,7 +20,7 @@ for program in "$(command -v busybox)" "$(command -v fio)"; do
 	cp "$program" "$root/bin"
 	ldd "$program" 2>/dev/null | grep -o '/[^ ]*' | xargs -r cp -L --parents -t "$root"
 done
-# Nothing is listed for drivers that are built in.
+# Built-in drivers have no entry in modules.dep.
 to=$root/lib/modules/$(basename "$modules")
 mkdir -p "$to"
 grep -E '^[^:]*/virtio_(pci|blk)\.ko' "$modules/modules.dep" | tr -s ': ' '\n' | sort -u | (cd "$modules" && xargs -r cp --parents -t "$to")

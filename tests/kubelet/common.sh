@@ -1,11 +1,11 @@
 # shellcheck shell=bash
-# What scripts for the cluster of tests/e2e/tests/guest/kubelet.rs share.
+# Shared functions for the scripts that run against the cluster of tests/e2e/tests/guest/kubelet.rs.
 set -euo pipefail
 export ADDAX_KUBECONFIG=$KUBECONFIG
 
 step() { echo "=== $SECONDS s: $*"; }
 
-# Runs a line on the node.
+# Runs a shell command on the node.
 on_node() {
 	local said
 	said=$(echo "( $1 ) 2>&1; echo \" \$?\"; exit" | socat -t 900 - TCP:192.0.2.2:23)
@@ -28,7 +28,7 @@ follow() {
 	"$root/tests/follow.sh" "$root/$1" "${@:2}"
 }
 
-# One node, and a slow one.
+# Installs the chart with settings for a single, slow node.
 install() {
 	step install
 	kubectl wait --for=condition=Ready --timeout=10m node/node-1

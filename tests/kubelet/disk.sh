@@ -1,8 +1,9 @@
 #!/bin/bash
-# Makes $WORK/disk, from which the guest runs as a node: its usual system with containerd and a kubelet, and all images, since there is
-# no registry. Ours are made by the Containerfile's last stages, from the programs that the tests have built.
+# Builds $WORK/disk, the root file system of the guest node: the usual guest system plus containerd, a kubelet and all
+# images, because there is no registry. The Addax images are built by the last stages of the Containerfile from the
+# binaries under test.
 set -euo pipefail
-# The builder leaves mounts behind.
+# The image builder leaks mounts, so use a separate mount namespace.
 [ -n "${IS_APART:-}" ] || IS_APART=1 exec unshare --mount "$0"
 root=$WORK/root
 
@@ -21,7 +22,7 @@ is_e2e() { [[ ${ADDAX_KUBELET_RUN:-} = *storage-e2e* ]]; }
 if is_e2e; then
 	CGO_ENABLED=0 nice go build -C tests/storage-e2e -p 2 -mod=readonly -buildvcs=false -trimpath -ldflags '-s -w' -o "$SIDECARS/" . tool
 fi
-# Unpacked, not installed: the package would start a daemon.
+# Unpack the packages instead of installing them, which would start a daemon.
 (cd "$WORK" && apt-get download -qq containerd containernetworking-plugins 2>/dev/null &&
 	for package in ./*.deb; do dpkg-deb -x "$package" debian; done)
 
@@ -37,13 +38,13 @@ for program in "$WORK"/debian/usr/{bin/containerd,bin/containerd-shim-runc-v2} "
 	cp "$program" "$root/sbin"
 	for library in $(ldd "$program" | grep -o '/[^ ]*'); do install -D "$library" "$root$library"; done
 done
-# Under emulation it starts a container in a fraction of the time that runc takes.
+# Under emulation, crun starts containers much faster than runc.
 ln -s crun "$root/sbin/runc"
 cp tests/kubelet/node "$root/sbin"
 
 builder=(buildah --root "$WORK/buildah" --runroot "$WORK/buildah-run")
 names=()
-# image NAME FOLDER LINES: all of the folder, in an empty base.
+# image NAME DIR LINES: builds an image from scratch with the contents of DIR.
 image() {
 	printf 'FROM scratch\nCOPY . /\n%s\n' "$3" >"$WORK/Containerfile"
 	"${builder[@]}" build -q --isolation chroot -f "$WORK/Containerfile" -t "$1" "$2" >/dev/null
@@ -62,7 +63,7 @@ done < <(grep -o 'registry.k8s.io/sig-storage/.*' deploy/values.yaml)
 install -D "$(command -v busybox)" "$WORK/busybox/bin/busybox"
 for applet in $(busybox --list | grep -vx busybox); do ln -s busybox "$WORK/busybox/bin/$applet"; done
 install -d -m 1777 "$WORK/busybox/tmp"
-# For the guides, and for Kubernetes' own tests.
+# Images for the guides and the Kubernetes storage tests.
 for name in docker.io/library/busybox:1.37 registry.k8s.io/e2e-test-images/busybox:1.37.0-2; do
 	names+=("$name")
 	image "$name" "$WORK/busybox" 'CMD ["sh"]'
@@ -71,7 +72,7 @@ pause=$(grep -o 'registry.k8s.io/pause.*' deploy/values.yaml)
 names+=("$pause")
 image "$pause" "$WORK/busybox" 'ENTRYPOINT ["/bin/sh", "-c", "trap exit TERM; sleep 1000000 & wait"]'
 if is_e2e; then
-	# Of nginx and glibc-dns-testing those tests want only the usual tools, and a shell that does not prefer BusyBox's.
+	# These tests use nginx and glibc-dns-testing only for standard tools and a shell that does not prefer BusyBox applets.
 	for tool in dd ls nsenter sh; do
 		cp --remove-destination "$(command -v $tool)" "$WORK/busybox/bin"
 		for library in $(ldd "$(command -v $tool)" | grep -o '/[^ ]*'); do install -D "$library" "$WORK/busybox$library"; done
@@ -85,7 +86,7 @@ if is_e2e; then
 	image "${names[-1]}" "$WORK/busybox" $'ENTRYPOINT ["/agnhost"]\nCMD ["pause"]'
 fi
 
-# Unpacked here, where that is not emulated.
+# Unpack the images on the host, which is faster than under emulation.
 cat >"$WORK/containerd.toml" <<EOF
 version = 2
 disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]

@@ -1,15 +1,15 @@
 #!/bin/bash
-# The life of volumes under real sidecars and a real kubelet: as the guides tell it, then with the driver killed in each step.
-# Arguments name the parts to run.
+# Tests the volume lifecycle with real sidecars and a real kubelet: first as the guides describe it, then with the
+# driver killed in each step. Arguments select the parts to run.
 # shellcheck source=tests/kubelet/common.sh
 . "$(dirname "$0")/common.sh"
 
-# claim NAME CLASS [MORE OF ITS SPEC]
+# claim NAME CLASS [EXTRA SPEC FIELDS]
 claim() {
 	echo "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: $1},
 		spec: {storageClassName: $2, accessModes: [ReadWriteOnce], resources: {requests: {storage: 320Mi}}, ${3:-}}}" | apply
 }
-# pod CLAIM [HOW IT USES IT]
+# pod CLAIM [VOLUME USAGE]
 pod() {
 	echo "{apiVersion: v1, kind: Pod, metadata: {name: $1}, spec: {terminationGracePeriodSeconds: 0,
 		volumes: [{name: data, persistentVolumeClaim: {claimName: $1}}],
@@ -25,10 +25,10 @@ differs() { [ "$(versions)" != "$1" ]; }
 is_quiet() { before=$(versions) && sleep 3 && ! differs "$before"; }
 none() { [ -z "$("$@" -o name)" ]; }
 
-# The process of a verb on the node.
+# Prints the PID of an addax subcommand on the node.
 process() { on_node "ps -o pid,args | awk '\$2 == \"/usr/bin/addax\" && /addax $1 / { print \$1 }'"; }
 
-# With the manager stopped no call can end, and only the driver writes: it is killed when it has.
+# While the manager is stopped, no call can complete and only the driver writes. Kill the driver after it has written.
 interrupted() {
 	step "the controller is killed in: $*"
 	eventually is_quiet
@@ -39,7 +39,7 @@ interrupted() {
 	on_node "kill -KILL $(process csi.controller) && kill -CONT $(process manager)"
 }
 
-# The node's plugin is killed as soon as a line on the node succeeds; `was_killed` waits for that.
+# Kills the node plugin as soon as a command on the node succeeds. `was_killed` waits for the kill.
 kill_when() {
 	on_node "until $1; do usleep 100000; done; kill -KILL $(process csi.node)" &
 	killer=$!
@@ -78,7 +78,7 @@ care() {
 authorities() { on_node 'grep -h -A1 BEGIN /var/lib/kubelet/pods/*/volumes/*/tls/ca.crt /var/lib/addax/tls/ca.crt' | grep -v '^--'; }
 trusts_none_of() { now=$(authorities) && [ -n "$now" ] && ! grep -qF "$1" <<<"$now"; }
 
-# foreign CLAIM MODE SOURCE: a volume of another system, and its claim.
+# foreign CLAIM MODE SOURCE: creates a volume of another storage system and its PersistentVolumeClaim.
 foreign() {
 	echo "{apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {storageClassName: old, volumeMode: $2, local: {path: $3},
 		accessModes: [ReadWriteOnce], capacity: {storage: 1Gi},
@@ -87,7 +87,7 @@ foreign() {
 }
 
 migration() {
-	# With what a careless copy, or comparison, stumbles over.
+	# Include cases that a naive copy or comparison gets wrong.
 	on_node 'mkdir -p /old/.hidden && cd /old && head -c 1000000 /dev/urandom >"a table" && ln "a table" twin && ln -s nowhere dangling &&
 		mkfifo pipe && chown -R 70:70 . && chmod 700 . && touch -d "2020-01-02 03:04" twin'
 	local listing='stat -c "%N %F %u %g %a %h" . .hidden *; stat -c %Y twin; md5sum twin'
@@ -136,7 +136,7 @@ classes() {
 	all_is_gone
 }
 
-# Needs a certificate, so the chart is upgraded for it. There are no names and no proxy of services here: a forwarded port stands in.
+# Upgrades the chart to add the required certificate. This cluster has no DNS or service proxy, so use a forwarded port.
 metadata() {
 	step "changed blocks, as a backup asks for them"
 	openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=metadata -addext subjectAltName=IP:127.0.0.1 \
@@ -177,7 +177,7 @@ deaths() {
 	kill_when '[ -e /sys/class/nvme/nvme0 ]'
 	was_killed
 	await condition=Ready pod/first
-	# No sync: the freeze has to bring it to the snapshot.
+	# Do not sync: the file system freeze must flush this data into the snapshot.
 	sum=$(inside first 'dd if=/dev/urandom of=/data/noise bs=1M count=4 2>/dev/null; md5sum /data/noise')
 	interrupted kubectl apply -f deploy/examples/snapshot.yaml
 	await 'jsonpath={.status.readyToUse}=true' volumesnapshot/monday

@@ -1,10 +1,10 @@
 #!/bin/bash
-# Kubernetes' external-storage tests that a single node can run.
-# FOCUS chooses among them; arguments are theirs (-ginkgo.dry-run lists what would run).
+# Runs the Kubernetes external-storage tests that work on a single node.
+# FOCUS selects tests. Arguments are passed to the suite (-ginkgo.dry-run lists the selected tests).
 # shellcheck source=tests/kubelet/common.sh
 . "$(dirname "$0")/common.sh"
 
-# They need a second node, a shell on the node by SSH, the images of a volume populator, or a node that is fast.
+# These tests need a second node, SSH access to the node, volume populator images, or a fast node.
 CANNOT='different node|Disruptive|any volume data source|-performance'
 
 helm status addax -n addax-system >/dev/null 2>&1 || install --set csi.leaseSeconds=180

@@ -1,4 +1,4 @@
-# What Kubernetes' tests may expect of the driver, as the chart installs it.
+# Capabilities of the driver, as installed by the chart, for the Kubernetes storage tests.
 StorageClass: { FromExistingClassName: addax }
 SnapshotClass: { FromExistingClassName: addax }
 VolumeAttributesClass: { FromExistingClassName: addax-limited }

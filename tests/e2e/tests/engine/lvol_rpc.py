@@ -1,6 +1,6 @@
-"""Calls every method of the lvol family and prints the answers as JSON, with what differs from run to run replaced.
+"""Calls every method of the lvol family and prints the responses as JSON, with nondeterministic values normalized.
 
-Arguments: the part to run ("calls" or "reopened"), the socket, a folder with the files disk, external and target.
+Arguments: the part to run ("calls" or "reopened"), the socket, a directory with the files disk, external and target.
 """
 import json
 import re
@@ -18,7 +18,7 @@ UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}
 
 
 def plain(value):
-    """The same value on every run: UUIDs numbered in order of appearance."""
+    """Normalizes a value by numbering its UUIDs in order of appearance."""
     text = json.dumps(value)
     return json.loads(UUID.sub(lambda m: known.setdefault(m.group(), f"uuid{len(known)}"), text))
 
@@ -46,14 +46,14 @@ def refused(method, **params):
 
 
 def devices(*names):
-    """What both engines say alike of devices."""
+    """Records the device fields on which both data planes must agree."""
     for name in names:
         (device,) = client.call("bdev_get_bdevs", {"name": name})
         wanted = ["name", "aliases", "product_name", "block_size", "num_blocks", "uuid", "claimed", "zoned",
                   "driver_specific"]
         shown = {key: device[key] for key in wanted}
         shown["claim_type"] = device.get("claim_type")
-        # Beyond SPDK: a flush of a volume is passed on.
+        # Unlike SPDK, addax-engine forwards flushes of an lvol.
         types = {key: on for key, on in device["supported_io_types"].items() if key != "flush"}
         shown["supported_io_types"] = types if name not in ("disk", "external", "target") else None
         shown["driver_specific"] = device["driver_specific"].get("lvol")
@@ -233,10 +233,10 @@ else:
     attach()
     lists()
     devices("lvs/thick", "lvs/thin", "lvs/s1", "lvs/s3", "lvs/p", "lvs/p1", "lvs/q", "lvs/e", "lvs/f", "lvs/f1")
-    # Found by examine, and nothing of it saved.
+    # Lvstores are found by examine and are not part of the saved configuration.
     saved = client.call("framework_get_config", {"name": "bdev"})
     assert not [e for e in saved if e["method"].startswith("bdev_lvol")], saved
-    # Without its external device a clone has no device; it comes back with it.
+    # A clone's bdev disappears with its external snapshot device and reappears with it.
     ok("bdev_aio_delete", name="disk")
     ok("bdev_aio_delete", name="external")
     ok("bdev_aio_create", name="disk", filename=f"{folder}/disk", block_size=512)

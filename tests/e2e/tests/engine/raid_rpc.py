@@ -1,5 +1,5 @@
-# Drives the raid, passthru, crypto and keyring families with SPDK's own client, and prints what it was answered, so that
-# two data planes can be compared. Arguments: part, RPC socket, folder with the disks, order of the disks.
+# Calls the raid, passthru, crypto and keyring methods with SPDK's client and prints the responses, so that two data
+# planes can be compared. Arguments: part, RPC socket, directory with the disks, order of the disks.
 import json, os, sys, time
 from spdk.rpc.client import JSONRPCClient, JSONRPCException
 
@@ -15,7 +15,7 @@ def call(method, **params):
     return client.call(method, params or None)
 
 def ask(method, **params):
-    """A call whose answer, good or bad, is part of the comparison."""
+    """Calls a method and records its result or error for the comparison."""
     try:
         return note([method, call(method, **params)])[1]
     except JSONRPCException as error:
@@ -31,7 +31,7 @@ def disk(name, block_size=512):
     assert call("bdev_aio_create", name=name, filename=f"{folder}/{name}", block_size=block_size, uuid=UUIDS[name]) == name
 
 def shown(name):
-    """Those members of a device that two data planes must agree on."""
+    """The device fields on which both data planes must agree."""
     try:
         (device,) = call("bdev_get_bdevs", name=name)
     except JSONRPCException:
@@ -103,7 +103,7 @@ def superblock_raid():
     ask("bdev_raid_add_base_bdev", raid_bdev="R", base_bdev="d2")
     settled()
     raids()
-    # Its place is taken now.
+    # Its slot is now occupied.
     ask("bdev_raid_add_base_bdev", raid_bdev="R", base_bdev="d1")
     ask("bdev_raid_create", name="S", raid_level="raid1", base_bdevs=["d1", "d3"])
     raids()
@@ -117,7 +117,7 @@ def superblock_raid():
 def hot_removal():
     ask("bdev_aio_delete", name="d2")
     raids()
-    # The disk returns and is rebuilt by itself.
+    # The disk returns and is rebuilt automatically.
     disk("d2")
     call("bdev_wait_for_examine")
     settled()
@@ -142,7 +142,7 @@ def plain_raid():
     settled()
     raids("online")
     ask("bdev_malloc_delete", name="m1")
-    # The last member takes the raid with it.
+    # Removing the last member removes the array.
     ask("bdev_raid_remove_base_bdev", name="later")
     shown("P")
     raids()
@@ -258,11 +258,11 @@ if part == "calls":
     passthru()
     keys()
     keyring()
-    # Last, because a stock SPDK may be built without it.
+    # Run this last, because upstream SPDK may be built without crypto support.
     if "bdev_crypto_create" in call("rpc_get_methods"):
         crypto()
 else:
-    # After a start: what superblocks make of the disks, in this order.
+    # After a restart, add the disks in this order and report the arrays that their superblocks assemble.
     for name in order.split(","):
         disk(name)
         call("bdev_wait_for_examine")
