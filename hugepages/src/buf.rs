@@ -14,8 +14,8 @@
 //! Whoever submits to the kernel keeps a handle until the completion has been seen, also when the operation is
 //! cancelled. The handle is what keeps the memory from being reused.
 //!
-//! The safe methods (of [`Memory`]) copy through raw pointers and never form references to shared bytes. Code that
-//! breaks rules 1–3 by them reads mixed bytes; it does not corrupt anything else.
+//! Rules 1 and 2 protect the content, and memory safety does not depend on them: safe code that breaks them reads mixed bytes
+//! (see [`Memory`]). Code that hands an address to the kernel is unsafe, and must keep its handle as described.
 #![allow(unsafe_code)]
 
 use std::alloc::{self, Layout};
@@ -58,19 +58,22 @@ enum Home {
 }
 
 // SAFETY: the pool pointer comes from an `Arc` and `PoolInner` is `Sync`; the counts are atomic; the bytes are
-// reached through `Memory`, which is `Send`.
+// reached through `Memory`, which is `Send` and `Sync`.
 unsafe impl Send for Buf {}
 // SAFETY: as for `Send`; the shared methods read fields and atomics only.
 unsafe impl Sync for Buf {}
 
 impl Buf {
-    /// Takes over a slot that has no handle yet. `len` is at most the slot's capacity.
-    pub(crate) fn from_pool(pool: Arc<PoolInner>, slot: u32, len: usize) -> Self {
+    /// Creates the first handle to a slot.
+    ///
+    /// # Safety
+    /// The caller has just taken `slot` from the free list of `pool`, and `len` is at most the slot's capacity.
+    pub(crate) unsafe fn from_pool(pool: Arc<PoolInner>, slot: u32, len: usize) -> Self {
         debug_assert!(len <= pool.capacity(slot), "the length must fit the slot");
         let was = pool.references(slot).swap(1, Ordering::Relaxed);
         debug_assert_eq!(was, 0, "a free slot has no handles");
         // SAFETY: the slot's range is inside the region, which the `Arc` kept by this handle keeps mapped; mapped
-        // anonymous memory is initialised.
+        // anonymous memory is initialised. The slot was free, so no reference to it is left.
         let memory = unsafe { Memory::new(pool.base().add(pool.offset(slot)), len) };
         // SAFETY: the pointer of an `Arc` is not null.
         let pool = unsafe { NonNull::new_unchecked(Arc::into_raw(pool).cast_mut()) };
@@ -98,7 +101,10 @@ impl Buf {
     }
 
     /// A handle to a part of a block, see [`crate::Intake`].
-    pub(crate) fn part_of(block: Arc<HeapBlock>, memory: Memory) -> Self {
+    ///
+    /// # Safety
+    /// `memory` lies inside `block`.
+    pub(crate) unsafe fn part_of(block: Arc<HeapBlock>, memory: Memory) -> Self {
         Self { memory, home: Home::Part(block) }
     }
 
@@ -166,6 +172,14 @@ impl Buf {
     /// The bytes in place, when this is the only handle and therefore no one else reads or writes them.
     ///
     /// The kernel counts as a holder: whoever submitted the buffer keeps a handle until completion (see the module).
+    ///
+    /// No second handle can be created while the slice lives:
+    /// ```compile_fail,E0502
+    /// let mut buf = addax_hugepages::Buf::alloc_unpooled(8);
+    /// let bytes = buf.get_mut().unwrap();
+    /// buf.slice(..).fill(1);
+    /// bytes[0] = 2;
+    /// ```
     pub fn get_mut(&mut self) -> Option<&mut [u8]> {
         if !self.is_unique() {
             return None;
@@ -291,6 +305,14 @@ impl BufSlice {
     }
 
     /// The bytes in place, when this is the only handle to the buffer; see [`Buf::get_mut`].
+    ///
+    /// The buffer cannot be reached while the slice lives:
+    /// ```compile_fail,E0502
+    /// let mut slice = addax_hugepages::Buf::alloc_unpooled(8).into_slice();
+    /// let bytes = slice.get_mut().unwrap();
+    /// slice.buf().fill(1);
+    /// bytes[0] = 2;
+    /// ```
     pub fn get_mut(&mut self) -> Option<&mut [u8]> {
         if !self.buf.is_unique() {
             return None;

@@ -1,11 +1,11 @@
 //! A buffer that is filled from its front while what was filled before is already shared.
 //!
-//! *What it is.* A connection receives into [`Intake::room`], reads what came in ([`Intake::filled_from`]), and hands
+//! *What it is.* A connection receives into [`Intake::room`], reads what came in ([`Intake::bytes`]), and hands
 //! parts of it on as counted [`BufSlice`]s ([`Intake::share`]) without copying them.
 //!
-//! *Invariants.* Bytes below `shared` may have other holders and are never written again until all of them are gone
-//! ([`Intake::restart`] checks that); bytes above belong to the intake alone. A slice handed out covers its own bytes only:
-//! no way leads from it to the rest of the buffer.
+//! *Invariants.* Bytes below `shared` belong to the slices, which may also write them. The intake forms no reference to those
+//! bytes until all slices are dropped ([`Intake::restart`] checks that). The bytes from `shared` on belong to the intake alone. A slice
+//! covers only its own bytes, and gives no access to the rest of the buffer.
 #![allow(unsafe_code)]
 
 use std::ptr::NonNull;
@@ -63,19 +63,28 @@ impl Intake {
         unsafe { std::slice::from_raw_parts_mut(self.base().as_ptr().add(start), self.len - start) }
     }
 
-    /// The bytes of a range that was written.
+    /// The bytes of a range that has not been shared.
+    ///
+    /// Nothing can be shared while the result lives:
+    /// ```compile_fail,E0502
+    /// let mut intake = addax_hugepages::Intake::new(8);
+    /// let bytes = intake.bytes(0, 8);
+    /// intake.share(0, 8).fill(1);
+    /// assert_eq!(bytes[0], 0);
+    /// ```
     ///
     /// # Panics
-    /// When the range lies beyond the end.
+    /// When the range begins in the shared part or ends beyond the end.
     #[must_use]
     pub fn bytes(&self, from: usize, to: usize) -> &[u8] {
-        assert!(from <= to && to <= self.len, "bytes {from} to {to} of {}", self.len);
-        // SAFETY: the range lies in the block and is initialised. Nobody writes to it while the borrow lasts: what is
-        // shared is only read, and the rest is reached through this handle alone.
+        let (shared, len) = (self.shared, self.len);
+        assert!(shared <= from && from <= to && to <= len, "bytes {from} to {to} of {len} ({shared} shared)");
+        // SAFETY: the range lies in the block and is initialised. No slice reaches beyond `shared`, and the methods that write or
+        // share take `&mut self`, so nothing writes to the range while the borrow lasts.
         unsafe { std::slice::from_raw_parts(self.base().as_ptr().add(from), to - from) }
     }
 
-    /// Hands on a range; from now on nothing up to its end is written.
+    /// Hands on a range; until the next restart, the intake neither reads nor writes any byte before its end.
     ///
     /// # Panics
     /// When the range lies beyond the end.
@@ -83,9 +92,9 @@ impl Intake {
     pub fn share(&mut self, from: usize, to: usize) -> BufSlice {
         assert!(from <= to && to <= self.len, "bytes {from} to {to} of {}", self.len);
         self.shared = self.shared.max(to);
-        // SAFETY: the range lies in the block, which the new handle keeps alive, and is initialised.
-        let memory = unsafe { Memory::new(self.base().add(from), to - from) };
-        Buf::part_of(Arc::clone(&self.block), memory).into_slice()
+        // SAFETY: the range lies in the block, which the new handle keeps alive, and is initialised. It is now below `shared`, so
+        // the intake forms no reference to it while the handle lives, and `&mut self` has ended all earlier references.
+        unsafe { Buf::part_of(Arc::clone(&self.block), Memory::new(self.base().add(from), to - from)) }.into_slice()
     }
 
     /// Whether others still hold parts.
@@ -134,7 +143,6 @@ mod tests {
         intake.room(8)[..4].copy_from_slice(b"next");
         let second = intake.share(8, 12);
         assert_eq!((first.to_vec(), second.to_vec()), (b"ule1".to_vec(), b"next".to_vec()));
-        assert_eq!(intake.bytes(0, 12), b"capsule1next");
         assert!(!intake.restart() && intake.is_held());
         drop(first);
         assert!(!intake.restart_with(8, 12));
@@ -153,6 +161,15 @@ mod tests {
         assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| own.set_len(101))).is_err());
         let mut part = part;
         assert!(part.get_mut().is_none(), "the intake and the clone hold the block too");
+    }
+
+    #[test]
+    #[should_panic(expected = "bytes 19 to 30 of 64 (20 shared)")]
+    fn bytes_that_a_slice_can_change_cannot_be_borrowed() {
+        let mut intake = Intake::new(64);
+        let _part = intake.share(10, 20);
+        assert_eq!(intake.bytes(20, 30), [0; 10]);
+        let _ = intake.bytes(19, 30);
     }
 
     #[test]

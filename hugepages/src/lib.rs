@@ -23,6 +23,7 @@ pub mod map;
 mod memory;
 mod page_size;
 pub mod pool;
+mod racy;
 pub mod reserve;
 pub mod status;
 mod sys;

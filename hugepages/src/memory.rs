@@ -1,35 +1,49 @@
 //! Plain bytes at a fixed address, read and written by copying.
 //!
 //! [`Memory`] is what a [`Buf`](crate::Buf) and a [`BufSlice`](crate::BufSlice) deref to. It has the whole safe
-//! interface to buffer bytes, and it never forms a Rust reference to them, because the kernel (through io_uring) and
-//! other holders may touch the same bytes at the same time. All its methods go through raw pointers and block copies:
-//! a caller that breaks the write-phase rule of [`crate::buf`] gets mixed bytes, never an access out of bounds or
-//! after free.
+//! interface to buffer bytes. Other handles and the kernel (through io_uring) may access the same bytes concurrently, so it never
+//! forms a Rust reference to them, and every method accesses them atomically, byte by byte (see `racy`). A caller that breaks the
+//! write-phase rule of [`crate::buf`] reads a mix of old and new bytes; the behaviour is still defined.
 //!
 //! Arguments are always in the order source, then destination. A range outside the memory is a programming error and
 //! panics, as slice indexing does; lengths that come from a peer are checked where they enter.
 #![allow(unsafe_code)]
 
-use std::ptr::{self, NonNull};
+use std::ptr::NonNull;
 
-use crate::BUFFER_ALIGN;
+use crate::{BUFFER_ALIGN, racy};
 
 /// A range of buffer bytes. It exists only inside a handle that keeps the bytes alive, so it is not `Clone`.
+///
+/// It cannot outlive its handle:
+/// ```compile_fail,E0505
+/// let buf = addax_hugepages::Buf::alloc_unpooled(8);
+/// let memory: &addax_hugepages::Memory = &buf;
+/// drop(buf);
+/// memory.fill(1);
+/// ```
+/// Nor can it be exchanged for that of another handle:
+/// ```compile_fail,E0596
+/// use addax_hugepages::Buf;
+/// let (mut one, mut other) = (Buf::alloc_unpooled(8), Buf::alloc_unpooled(8));
+/// std::mem::swap(&mut *one, &mut *other);
+/// ```
 #[derive(Debug)]
 pub struct Memory {
     ptr: NonNull<u8>,
     len: usize,
 }
 
-// SAFETY: `Memory` forms no references to its bytes; what concurrent use may do to their content is the contract of
-// the `buf` module.
+// SAFETY: the bytes belong to no thread. Another thread may have a handle to them, so moving needs the same argument as sharing.
 unsafe impl Send for Memory {}
-// SAFETY: as for `Send`.
+// SAFETY: every method that takes `&self` accesses the bytes through `racy`, so concurrent calls are not data races. References
+// to the bytes come only from `as_mut_slice`, which requires that no other handle exists.
 unsafe impl Sync for Memory {}
 
 impl Memory {
     /// # Safety
-    /// The range is allocated and initialised for as long as the new value lives.
+    /// For as long as the new value, or an alias or part of it, lives, the range is allocated, initialised and writable, and no
+    /// reference covers it except one from [`Self::as_mut_slice`].
     pub(crate) unsafe fn new(ptr: NonNull<u8>, len: usize) -> Self {
         Self { ptr, len }
     }
@@ -93,8 +107,8 @@ impl Memory {
     /// When `src` does not fit between `offset` and the end.
     pub fn copy_from(&self, src: &[u8], offset: usize) {
         let at = self.at(offset, src.len());
-        // SAFETY: `at` has room for `src.len()` bytes; `ptr::copy` allows the two to overlap.
-        unsafe { ptr::copy(src.as_ptr(), at, src.len()) }
+        // SAFETY: `at` has room for `src.len()` bytes. No reference covers them while a handle is borrowed (see `new`).
+        unsafe { racy::copy(src.as_ptr(), at, src.len()) }
     }
 
     /// Fills all of `dst` with the bytes from `offset`.
@@ -103,8 +117,8 @@ impl Memory {
     /// When fewer than `dst.len()` bytes follow `offset`.
     pub fn copy_to(&self, offset: usize, dst: &mut [u8]) {
         let at = self.at(offset, dst.len());
-        // SAFETY: `dst.len()` initialised bytes start at `at`; `ptr::copy` allows the two to overlap.
-        unsafe { ptr::copy(at, dst.as_mut_ptr(), dst.len()) }
+        // SAFETY: `dst.len()` initialised bytes start at `at`, no reference covers them (see `new`), and `dst` is exclusive.
+        unsafe { racy::copy(at, dst.as_mut_ptr(), dst.len()) }
     }
 
     /// Copies all of `src`, which may be part of the same buffer, to `offset`.
@@ -113,14 +127,14 @@ impl Memory {
     /// When `src` does not fit between `offset` and the end.
     pub fn copy_from_memory(&self, src: &Memory, offset: usize) {
         let at = self.at(offset, src.len);
-        // SAFETY: both ranges hold `src.len` bytes; `ptr::copy` allows them to overlap.
-        unsafe { ptr::copy(src.as_ptr(), at, src.len) }
+        // SAFETY: both ranges hold `src.len` bytes that no reference covers (see `new`); they may overlap.
+        unsafe { racy::copy(src.as_ptr(), at, src.len) }
     }
 
     /// Sets every byte to `byte`.
     pub fn fill(&self, byte: u8) {
-        // SAFETY: the range is `self.len` bytes long.
-        unsafe { ptr::write_bytes(self.as_mut_ptr(), byte, self.len) }
+        // SAFETY: the range is `self.len` bytes long, and no reference covers it (see `new`).
+        unsafe { racy::fill(self.as_mut_ptr(), byte, self.len) }
     }
 
     /// A copy of the bytes.
@@ -131,8 +145,8 @@ impl Memory {
         copy
     }
 
-    /// Feeds the bytes in order to `visit`, at most 4096 at a time, from a copy: each byte is read exactly once, so a
-    /// checksum made here is that of bytes that were there, whatever others write meanwhile.
+    /// Feeds the bytes in order to `visit`, at most 4096 at a time, through a private buffer that a concurrent
+    /// writer cannot change.
     pub fn for_each_chunk(&self, mut visit: impl FnMut(&[u8])) {
         let mut chunk = [0; 4096];
         let mut offset = 0;
@@ -142,16 +156,6 @@ impl Memory {
             visit(&chunk[..count]);
             offset += count;
         }
-    }
-
-    /// The bytes in place.
-    ///
-    /// # Safety
-    /// Nobody, neither another holder nor the kernel, writes to this range while the slice lives.
-    #[must_use]
-    pub unsafe fn as_slice(&self) -> &[u8] {
-        // SAFETY: the range is allocated and initialised while `self` lives, and not written to by the caller's promise.
-        unsafe { std::slice::from_raw_parts(self.as_ptr(), self.len) }
     }
 
     /// The bytes in place, for a handle that is known to be the only one.

@@ -11,6 +11,7 @@
 //!   which pins the whole region). Buffers are handed out last-freed first, so a quiet pool stays small.
 //! - A buffer is not cleared on its way through the pool: it holds what its last user left there. Take it with
 //!   [`BufPool::take_zeroed`], or overwrite it, before its bytes can reach a guest or a peer.
+#![allow(unsafe_code)]
 
 use std::fmt;
 use std::ptr::NonNull;
@@ -189,7 +190,8 @@ impl BufPool {
             return Err(TakeError::TooLong { len, max: self.max_len() });
         };
         let slot = class.take().ok_or(TakeError::Exhausted { class_bytes: class.bytes })?;
-        Ok(Buf::from_pool(Arc::clone(inner), slot, len))
+        // SAFETY: the slot was just taken from this pool, from a class whose buffers hold `len` bytes.
+        Ok(unsafe { Buf::from_pool(Arc::clone(inner), slot, len) })
     }
 
     /// Buffers of the class for `len` that nobody has, as far as one look tells; 0 when no class is that long.

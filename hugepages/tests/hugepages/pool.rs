@@ -354,3 +354,20 @@ proptest! {
         prop_assert_eq!(all.len(), 7);
     }
 }
+
+/// The result is checked in every build; Miri also checks that the accesses are not data races.
+#[test]
+fn concurrent_writers_cause_mixed_bytes_and_nothing_else() {
+    let buf = Buf::alloc_unpooled(600);
+    thread::scope(|scope| {
+        let (shared, sent) = (&buf, buf.slice(100..500));
+        scope.spawn(move || (0..200).for_each(|_| shared.slice(100..500).fill(1)));
+        scope.spawn(move || (0..200).for_each(|_| sent.copy_from(&[2; 400], 0)));
+        scope.spawn(move || (0..200).for_each(|_| shared.copy_from_memory(&shared.slice(100..499), 101)));
+        for _ in 0..200 {
+            let seen = buf.to_vec();
+            assert!(seen[100..500].iter().all(|byte| *byte <= 2));
+            assert!(seen[..100].iter().chain(&seen[500..]).all(|byte| *byte == 0));
+        }
+    });
+}

@@ -81,7 +81,8 @@ impl TransportOptions {
     /// What a session may do.
     #[must_use]
     pub fn limits(&self) -> Limits {
-        let in_capsule = self.in_capsule_data_size.min(self.max_io_size);
+        // A session waits for the whole capsule before it takes the data, and has room for no larger one.
+        let in_capsule = self.in_capsule_data_size.min(self.max_io_size).min(IN_CAPSULE_CONTROL_BYTES);
         Limits {
             depth: self.max_queue_depth.max(self.max_aq_depth),
             max_io: self.max_io_size,

@@ -434,8 +434,10 @@ impl Session {
         if self.input.unread().len() < whole && whole <= CAPSULE_BYTES_MAX {
             return Ok(false);
         }
+        let behind = self.input.unread().len().saturating_sub(whole);
         self.take_command(sqe, layout)?;
-        self.input.consume(whole);
+        // In-capsule data has been consumed by now.
+        self.input.consume(self.input.unread().len() - behind);
         Ok(true)
     }
 
@@ -533,7 +535,7 @@ impl Session {
     fn take_in_capsule(&mut self, index: u16, layout: &Layout) {
         let (from, to) = (layout.data_offset as usize, (layout.data_offset + layout.data_len) as usize);
         let data = self.input.part(from, to, &self.pool);
-        let digest = self.input.unread().get(to..).and_then(|rest| rest.first_chunk::<DIGEST_SIZE>()).copied();
+        let digest = self.input.unread().first_chunk::<DIGEST_SIZE>().copied();
         let intact = !layout.data_digest || digest.is_some_and(|received| digest_of(&data).matches(received));
         let slot = self.slots.get_mut(index);
         slot.data = Some(data);

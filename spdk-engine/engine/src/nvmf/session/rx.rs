@@ -54,12 +54,15 @@ impl Input {
         self.head = self.tail;
     }
 
-    /// Unread bytes `from..to`, to keep: shared with the buffer, or copied when too many buffers are held already.
+    /// Consumes `to` bytes and returns those from `from` on: shared with the buffer, or copied when too many buffers are held
+    /// already. Shared bytes cannot be borrowed again, which is why they do not stay unread.
     pub fn part(&mut self, from: usize, to: usize, pool: &BufPool) -> BufSlice {
+        let (from, to) = (self.head + from, self.head + to);
+        self.head = to;
         if self.has_spare() {
-            return self.buffer.share(self.head + from, self.head + to);
+            return self.buffer.share(from, to);
         }
-        let bytes = self.buffer.bytes(self.head + from, self.head + to);
+        let bytes = self.buffer.bytes(from, to);
         let copy = pool.take(bytes.len()).unwrap_or_else(|| Buf::alloc_unpooled(bytes.len()));
         copy.copy_from(bytes, 0);
         copy.into_slice()
@@ -135,7 +138,6 @@ mod tests {
                     fed += count;
                 }
                 held.push((index + hold, at, input.part(0, len, &pool)));
-                input.consume(len);
                 at += len;
                 for (_, from, part) in &held {
                     prop_assert_eq!(part.to_vec(), &stream[*from..*from + part.len()]);
