@@ -14,6 +14,7 @@
 
 use std::{
     collections::HashSet,
+    ops::Range,
     sync::{
         Arc, OnceLock, RwLock,
         atomic::{AtomicU32, AtomicU64, Ordering},
@@ -193,6 +194,16 @@ impl Table {
         }
     }
 
+    /// The first allocated cluster of a range. A chunk that does not exist is skipped as a whole.
+    fn first_allocated(&self, range: Range<u64>) -> Option<u64> {
+        (range.start / CHUNK..range.end.div_ceil(CHUNK)).find_map(|n| {
+            let chunk = self.chunks.get(n as usize)?.get()?;
+            let is_set =
+                |cluster: &u64| chunk.get((cluster % CHUNK) as usize).is_some_and(|e| e.load(Ordering::Acquire) != 0);
+            (range.start.max(n * CHUNK)..range.end.min((n + 1) * CHUNK)).find(is_set)
+        })
+    }
+
     /// Every allocated cluster: (cluster of the volume, cluster of the disk), ascending.
     pub(crate) fn allocated(&self) -> impl Iterator<Item = (u64, u32)> + '_ {
         self.chunks.iter().enumerate().filter_map(|(n, cell)| cell.get().map(|chunk| (n as u64, chunk))).flat_map(
@@ -307,6 +318,29 @@ impl MapView {
         }
     }
 
+    /// The first cluster of a range that is not a hole in the whole chain; the clusters before it read as zeroes. An external
+    /// device counts as data up to its end, and everywhere while it is absent. `cluster_size` is in bytes.
+    ///
+    /// A range that was never allocated costs one check per [`CHUNK`] clusters and map of the chain.
+    pub fn first_data(&mut self, range: Range<u64>, cluster_size: u64) -> Option<u64> {
+        let (mut view, mut end, mut found) = (self, range.end, None);
+        loop {
+            view.refresh();
+            end = end.min(view.table.clusters);
+            if let Some(cluster) = view.table.first_allocated(range.start..end) {
+                (found, end) = (Some(cluster), cluster);
+            }
+            if let Backing::External(external) = view.table.backing() {
+                let size = external.size();
+                if range.start < end && (size == 0 || range.start < size.div_ceil(cluster_size)) {
+                    return Some(range.start);
+                }
+            }
+            let Ok(parent) = view.behind() else { return found };
+            view = parent;
+        }
+    }
+
     /// The view of the parent, or what ends the chain here.
     fn behind(&mut self) -> Result<&mut MapView, Place> {
         match self.table.backing() {
@@ -344,6 +378,30 @@ mod tests {
         assert_eq!(view.place(2000), Place::Zeroes);
         assert_eq!(child.table().set(5, 51), 0);
         assert_eq!(view.place(5), Place::Own(51));
+    }
+
+    #[test]
+    fn the_first_data_of_a_range_is_where_lookups_find_it() {
+        let external = Arc::new(External::new("e".into()));
+        let mut backing = Backing::External(external.clone());
+        // The middle map is the shortest, so it hides cluster 1500 of its parent.
+        for (clusters, allocated) in [(2000, [511, 1500]), (1100, [512, 1099]), (5000, [700, 4999])] {
+            let table = Table::new(clusters, backing);
+            allocated.into_iter().for_each(|cluster| assert_eq!(table.set(cluster, 9), 0));
+            backing = Backing::Parent(Arc::new(Map::new(table)));
+        }
+        let mut view = Arc::new(Map::new(Table::new(6000, backing))).view();
+        let borders = [0, 2, 3, 511, 512, 513, 700, 701, 1099, 1100, 1501, 4999, 5000, 6000, 7000];
+        for (size, shown) in [(0, u64::MAX), (2 * 4096 + 1, 3)] {
+            external.set_size(size);
+            for range in borders.into_iter().flat_map(|start| borders.map(|end| start..end)) {
+                let expected = range.clone().find(|cluster| match view.place(*cluster) {
+                    Place::External => *cluster < shown,
+                    place => place != Place::Zeroes,
+                });
+                assert_eq!(view.first_data(range.clone(), 4096), expected, "{range:?}, external size {size}");
+            }
+        }
     }
 
     #[test]

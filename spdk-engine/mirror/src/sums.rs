@@ -19,7 +19,7 @@
 
 use std::collections::VecDeque;
 
-use crate::meta::{Geometry, PageId, Stamp, SumsArea, encode_page};
+use crate::meta::{Geometry, PageId, RegionBits, Stamp, SumsArea, encode_page};
 
 /// Nothing is claimed.
 pub(crate) const UNKNOWN: u32 = 0;
@@ -73,8 +73,6 @@ struct Page {
     live: bool,
     /// It is wanted, or being read.
     queued: bool,
-    /// A disk may have a page with the region's present stamp.
-    paged: bool,
     /// Somebody looked at it since it was last passed over.
     used: bool,
 }
@@ -96,6 +94,9 @@ pub(crate) struct Sums {
     cold: u32,
     hand: usize,
     wanted: VecDeque<u32>,
+    /// Regions for which a disk may have a page with the present stamp. This is complete for live regions: their stamps are this
+    /// engine's, so only this table can have produced such a page.
+    paged: RegionBits,
 }
 
 impl Sums {
@@ -115,6 +116,7 @@ impl Sums {
             cold: 0,
             hand: 0,
             wanted: VecDeque::new(),
+            paged: RegionBits::empty(geometry.regions()),
         })
     }
 
@@ -166,23 +168,23 @@ impl Sums {
     /// A region becomes live by a write; it had one stamp and has another now, or the same.
     pub(crate) fn heat(&mut self, region: u32, before: Stamp, now: Stamp) {
         // No stamp is given twice: under a new one no disk has a page.
-        let paged = before == now;
+        if before != now {
+            self.paged.remove(region);
+        }
         if let Some(page) = self.page_mut(region) {
-            page.paged = paged;
             let was = std::mem::replace(&mut page.live, true);
             self.cold -= u32::from(!was);
             return;
         }
         let (values, base) = (Values::Same(UNTOUCHED), Some(before));
-        self.insert(Page { region, values, base, live: true, queued: false, paged, used: true });
+        self.insert(Page { region, values, base, live: true, queued: false, used: true });
     }
 
     /// A region becomes live of whose blocks nothing is known.
     pub(crate) fn heat_unknown(&mut self, region: u32) {
-        let paged = self.page(region).is_some_and(|page| page.live && page.paged);
-        self.heat(region, Stamp::default(), Stamp::UNKNOWN);
+        self.heat(region, Stamp::UNKNOWN, Stamp::UNKNOWN);
         if let Some(page) = self.page_mut(region) {
-            (page.values, page.base, page.paged) = (Values::Same(UNKNOWN), None, paged);
+            (page.values, page.base) = (Values::Same(UNKNOWN), None);
         }
     }
 
@@ -199,7 +201,7 @@ impl Sums {
     pub(crate) fn want(&mut self, region: u32, stamp: Stamp) {
         if self.page(region).is_none() {
             let (values, base) = (Values::Same(UNTOUCHED), Some(stamp));
-            self.insert(Page { region, values, base, live: false, queued: true, paged: true, used: true });
+            self.insert(Page { region, values, base, live: false, queued: true, used: true });
             self.wanted.push_back(region);
         } else if let Some(page) = self.page_mut(region) {
             page.used = true;
@@ -373,7 +375,7 @@ impl Sums {
         let id = PageId { region, stamp, tag: self.tag };
         match &page.values {
             // Nearly always a range that was deallocated as a whole: not worth a write.
-            Values::Same(_) if !page.paged => None,
+            Values::Same(_) if !self.paged.contains(region) => None,
             Values::Same(same) => {
                 let same = if *same == UNTOUCHED { UNKNOWN } else { *same };
                 Some(encode_page(&self.area, id, std::iter::repeat(same)))
@@ -384,9 +386,7 @@ impl Sums {
 
     /// Disks may have a page with the region's present stamp from now on.
     pub(crate) fn paged(&mut self, region: u32) {
-        if let Some(page) = self.page_mut(region) {
-            page.paged = true;
-        }
+        self.paged.insert(region);
     }
 }
 

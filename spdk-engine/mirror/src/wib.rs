@@ -19,7 +19,7 @@
 //! *Cost.* A write to a ready region looks up one number and stores three. Nothing is allocated once the table has
 //! grown to its bound.
 //!
-//! *When things fail.* A command that touches more regions than the table may hold gets them all: the table grows for it,
+//! *When things fail.* A command that needs more than a quarter of the table gets all its regions: the table grows for it,
 //! but only while it has not grown already. So it never holds more than its bound and the regions of one command.
 
 use crate::config::Epoch;
@@ -199,11 +199,18 @@ impl Wib {
         u32::try_from(cold).unwrap_or(u32::MAX)
     }
 
-    /// There is room for the cold regions of a range, or it is so large that there never will be, and the table has not
-    /// grown for another one.
+    /// The number of regions that stay when a round makes room.
+    fn kept(&self) -> u32 {
+        self.live_max / 4 * 3
+    }
+
+    /// Whether the cold regions of a range may be added. A range that needs more places than one round frees makes the table
+    /// grow, unless it has grown already. Such a range would otherwise wait for many rounds, each with a flush and a checkpoint,
+    /// and for ever if other regions are written continuously.
     pub(crate) fn has_room(&self, range: (u32, u32)) -> bool {
-        let (cold, live) = (self.cold(range), self.live_len());
-        live.saturating_add(cold) <= self.live_max || (cold > self.live_max && live <= self.live_max)
+        let Some(free) = self.live_max.checked_sub(self.live_len()) else { return false };
+        let cold = self.cold(range);
+        cold <= free || cold > self.live_max - self.kept()
     }
 
     /// With so many on their way into it the table is in use.
@@ -364,7 +371,7 @@ impl Wib {
             .map(|live| (live.last_write, self.index[live.region as usize] - 1))
             .collect();
         quiet.sort_unstable();
-        let target = if make_room { self.live_len().saturating_sub(self.live_max / 4 * 3).max(1) } else { 0 };
+        let target = if make_room { self.live_len().saturating_sub(self.kept()).max(1) } else { 0 };
         for (at, (last_write, place)) in quiet.into_iter().enumerate() {
             if last_write > until && at >= target as usize {
                 break;

@@ -27,6 +27,7 @@ pub mod limit;
 mod meta;
 mod revert;
 mod snapshot;
+mod split;
 pub(super) mod sums;
 
 use std::cell::{Cell, RefCell};
@@ -457,6 +458,14 @@ impl Device {
 
     /// Takes an I/O of a host.
     pub fn submit(self: &Rc<Self>, core: &Core, io: Io) {
+        match io.op {
+            IoOp::Unmap | IoOp::WriteZeroes => self.submit_zeroes(core, io),
+            _ => self.submit_whole(core, io),
+        }
+    }
+
+    /// Passes an I/O to the state machine as one command.
+    fn submit_whole(self: &Rc<Self>, core: &Core, io: Io) {
         let op = match io.op {
             IoOp::Read => Op::Read,
             IoOp::Write { fua } => Op::Write { fua },
@@ -514,7 +523,7 @@ impl Device {
     fn admit(self: &Rc<Self>, core: &Core) {
         while self.state.get() != State::Open || self.machine.borrow().has_room() {
             let Some(io) = self.waiting.borrow_mut().pop_front() else { return };
-            self.submit(core, io);
+            self.submit_whole(core, io);
         }
     }
 

@@ -295,7 +295,7 @@ impl PathQueue {
                 let _ = conn.submit(core, command, key as u64, self.io_ns.get());
                 room -= 1;
             }
-            if task.is_issued() {
+            if task.is_issued() || task.is_paused() {
                 waiting.pop_front();
             }
         }
@@ -438,7 +438,11 @@ impl Owner for SessionOwner {
         let ended = {
             let mut tasks = queue.tasks.borrow_mut();
             let Some(task) = tasks.get_mut(key) else { return };
-            let ended = task.ended(status);
+            let was_paused = task.is_paused();
+            let ended = task.ended(status, cqe.dw0.get());
+            if was_paused && !task.is_paused() && !task.is_issued() {
+                queue.waiting.borrow_mut().push_back(key);
+            }
             if !status.is_success() && queue.waiting.borrow().front() == Some(&key) {
                 queue.waiting.borrow_mut().pop_front();
             }

@@ -2,6 +2,10 @@
 //!
 //! *Invariants.* The I/O ends when all commands that were sent for it have ended; after the first failure no more are
 //! sent. To replay it means to begin again from its first block: what was done of it before was not acknowledged.
+//!
+//! *Holes.* Write Zeroes goes to a target that reports holes ([`nvme_wire::hash`]) in batches. The last command of a batch requests
+//! the length of the hole that follows it, and the next batch begins after that hole. The first batch has one command, so an empty
+//! range costs one command.
 
 use addax_hugepages::Buf;
 use nvme_wire::command::{BlockRange, DsmRange};
@@ -12,6 +16,9 @@ use super::host::data::each_part;
 use super::host::{Command, Data, NsLimits};
 use super::router::Trip;
 use crate::bdev::{Bufs, Io, IoOp};
+
+/// Write Zeroes commands of a batch that begins with data.
+const BATCH: u32 = 64;
 
 /// An I/O in progress.
 #[derive(Debug)]
@@ -25,6 +32,10 @@ pub struct Task {
     issued: bool,
     /// Commands in flight.
     running: u32,
+    /// Commands left in the current batch. It stays above zero for I/O that is not sent in batches.
+    batch: u32,
+    /// Blocks from `next` on that the target has reported as a hole.
+    hole: u64,
     error: Option<Status>,
     /// How often it may be tried again after a passing failure; below 0 for always.
     pub retries: i32,
@@ -47,6 +58,8 @@ impl Task {
             next: 0,
             issued: false,
             running: 0,
+            batch: 1,
+            hole: 0,
             error: None,
             retries,
             sequence,
@@ -66,6 +79,7 @@ impl Task {
         self.next = 0;
         self.issued = false;
         self.running = 0;
+        (self.batch, self.hole) = (1, 0);
         self.error = None;
         self.parked = false;
     }
@@ -76,9 +90,15 @@ impl Task {
         self.issued
     }
 
-    /// The next command; `None` when there is none.
+    /// Whether more commands follow, but only after those in flight have completed.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.batch == 0 && !self.issued
+    }
+
+    /// The next command; `None` when there is none, or none yet.
     pub fn next_command(&mut self) -> Option<Command> {
-        if self.issued {
+        if self.issued || self.is_paused() {
             return None;
         }
         let blocks = self.limit().min(self.io.blocks - self.next.min(self.io.blocks));
@@ -86,12 +106,20 @@ impl Task {
         self.next += blocks;
         self.issued = self.next >= self.io.blocks || self.io.op == IoOp::Flush;
         self.running += 1;
-        Some(self.command(first, blocks))
+        let mut command = self.command(first, blocks);
+        if self.io.op == IoOp::WriteZeroes && self.limits.hash > 0 {
+            self.batch -= 1;
+            if self.is_paused() {
+                command.sqe.cdw2 = u32::try_from(self.io.blocks - self.next).unwrap_or(u32::MAX).into();
+            }
+        }
+        Some(command)
     }
 
     fn limit(&self) -> u64 {
         match self.io.op {
-            IoOp::WriteZeroes => self.limits.write_zeroes,
+            // A command ends at a multiple of the limit, because a thin target frees only the clusters that one command covers.
+            IoOp::WriteZeroes => self.limits.write_zeroes - (self.io.lba + self.next) % self.limits.write_zeroes,
             IoOp::Unmap => self.limits.unmap,
             IoOp::Hash => self.limits.hash,
             _ => self.limits.transfer,
@@ -146,12 +174,20 @@ impl Task {
         bufs
     }
 
-    /// A command has ended; the I/O's status once it was the last.
-    pub fn ended(&mut self, status: Status) -> Option<Status> {
+    /// A command has ended, with Dword 0 of its completion; the I/O's status once it was the last.
+    pub fn ended(&mut self, status: Status, dw0: u32) -> Option<Status> {
         self.running = self.running.saturating_sub(1);
         if !status.is_success() {
             self.error.get_or_insert(status);
             self.issued = true;
+        }
+        if self.is_paused() {
+            // Only the last command of the batch has requested a hole; the others report zero.
+            self.hole = self.hole.max(dw0.into());
+            if self.running == 0 {
+                self.next += std::mem::take(&mut self.hole);
+                (self.issued, self.batch) = (self.next >= self.io.blocks, BATCH);
+            }
         }
         (self.issued && self.running == 0).then_some(self.error.unwrap_or(Status::SUCCESS))
     }
@@ -177,7 +213,8 @@ mod tests {
         Task::new(Io::new(op, lba, blocks, bufs, Rc::new(Nobody), 0), 1, limits, 0, 0)
     }
 
-    const LIMITS: NsLimits = NsLimits { block_size: 512, transfer: 3, write_zeroes: 5, unmap: 7, hash: 16 };
+    const LIMITS: NsLimits = NsLimits { block_size: 512, transfer: 3, write_zeroes: 5, unmap: 7, hash: 0 };
+    const EXTENDED: NsLimits = NsLimits { hash: 16, ..LIMITS };
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
@@ -221,7 +258,7 @@ mod tests {
     #[test]
     fn hashes_of_a_long_range_are_asked_for_in_parts() {
         let (out, key) = (Buf::copy_of(&[0; 5 * HASH_SIZE]).into_slice(), Buf::copy_of(&[7; KEY_SIZE]).into_slice());
-        let mut task = task(IoOp::Hash, 8, 35, [out, key].into_iter().collect(), LIMITS);
+        let mut task = task(IoOp::Hash, 8, 35, [out, key].into_iter().collect(), EXTENDED);
         let mut parts = Vec::new();
         while let Some(command) = task.next_command() {
             let parsed = HashBlocks::parse(&command.sqe).unwrap();
@@ -237,12 +274,38 @@ mod tests {
         for _ in 0..3 {
             task.next_command().unwrap();
         }
-        assert_eq!(task.ended(Status::SUCCESS), None);
-        assert_eq!(task.ended(Status::WRITE_FAULT), None);
+        assert_eq!(task.ended(Status::SUCCESS, 0), None);
+        assert_eq!(task.ended(Status::WRITE_FAULT, 0), None);
         assert!(task.next_command().is_none());
-        assert_eq!(task.ended(Status::INTERNAL_ERROR), Some(Status::WRITE_FAULT));
+        assert_eq!(task.ended(Status::INTERNAL_ERROR, 0), Some(Status::WRITE_FAULT));
         task.rewind();
         assert!((0..4).all(|_| task.next_command().is_some()) && task.next_command().is_none());
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+        /// Completions arrive in reverse order. A target that ignores the hint reports no holes.
+        #[test]
+        fn zeroing_skips_only_reported_holes(data in prop::collection::btree_set(0u64..5000, 0..6), reports: bool) {
+            let mut task = task(IoOp::WriteZeroes, 0, 5000, Bufs::new(), EXTENDED);
+            let (mut left, mut commands, mut status) = (data.clone(), 0, None);
+            while status.is_none() {
+                let batch: Vec<_> = std::iter::from_fn(|| task.next_command()).collect();
+                prop_assert!(!batch.is_empty());
+                commands += batch.len();
+                for Command { sqe, .. } in batch.into_iter().rev() {
+                    let Ok(IoCommand::WriteZeroes { range, .. }) = IoCommand::parse(&sqe) else { panic!("{sqe:?}") };
+                    let end = range.end().unwrap();
+                    prop_assert!(status.is_none() && end + u64::from(sqe.cdw2.get()) <= 5000);
+                    left.retain(|block| !(range.slba..end).contains(block));
+                    let hole = left.range(end..).next().map_or(u32::MAX, |block| (block - end) as u32);
+                    status = task.ended(Status::SUCCESS, if reports { hole.min(sqe.cdw2.get()) } else { 0 });
+                }
+            }
+            prop_assert!(left.is_empty() && status == Some(Status::SUCCESS));
+            let expected = if reports { 1..=1 + data.len() * BATCH as usize } else { 1000..=1000 };
+            prop_assert!(expected.contains(&commands), "{} commands", commands);
+        }
     }
 
     #[test]
@@ -250,6 +313,6 @@ mod tests {
         let mut task = task(IoOp::Flush, 0, 0, Bufs::new(), LIMITS);
         assert_eq!(IoCommand::parse(&task.next_command().unwrap().sqe), Ok(IoCommand::Flush));
         assert!(task.is_issued());
-        assert_eq!(task.ended(Status::SUCCESS), Some(Status::SUCCESS));
+        assert_eq!(task.ended(Status::SUCCESS, 0), Some(Status::SUCCESS));
     }
 }

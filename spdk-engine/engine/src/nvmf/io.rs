@@ -11,9 +11,13 @@ use nvme_wire::{IoCommand, Sqe, Status};
 
 use super::poll_group::{IoQueue, OpenNamespace};
 use super::sequences::{Sequence, Steps, Then};
+use super::session::Completion;
 use super::{fused, holds, reservation};
 use crate::bdev::{Bufs, CommandId, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
+
+/// Maximum number of blocks that are searched for a hole after a Write Zeroes command.
+const HOLE_BLOCKS_MAX: u32 = 1 << 24;
 
 /// Starts the command in `slot`.
 pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16) {
@@ -70,7 +74,13 @@ fn other(queue: &Rc<IoQueue>, core: &Core, slot: u16, sqe: &Sqe, namespace: &Rc<
     match plan(queue, slot, sqe, namespace)? {
         Plan::Io { op, lba, blocks, bufs } => {
             queue.begin(slot, namespace);
-            let sink = Rc::clone(queue) as Rc<dyn IoSink>;
+            let sink: Rc<dyn IoSink> = match sqe.cdw2.get().min(HOLE_BLOCKS_MAX) {
+                hint @ 1.. if op == IoOp::WriteZeroes => {
+                    let (queue, namespace) = (Rc::clone(queue), Rc::clone(namespace));
+                    Rc::new(HoleReport { queue, namespace, lba: lba + blocks, blocks: hint.into() })
+                }
+                _ => queue.clone(),
+            };
             namespace.chan.submit(core, Io::new(op, lba, blocks, bufs, sink, u64::from(slot)));
         }
         Plan::Unmap(ranges) => {
@@ -187,7 +197,50 @@ fn plan_unmap(queue: &IoQueue, slot: u16, ranges: u16, num_blocks: u64) -> Resul
     if !list.iter().all(inside) {
         return Err(Status::LBA_OUT_OF_RANGE);
     }
-    Ok(if list.is_empty() { Plan::Nothing } else { Plan::Unmap(list) })
+    Ok(if list.is_empty() { Plan::Nothing } else { Plan::Unmap(disjoint(list)) })
+}
+
+/// Returns the same blocks as ranges that do not overlap, so that a command costs no more than its blocks do once. Adjacent ranges
+/// are joined while the length fits. The ranges must not be empty, and their ends must not overflow.
+fn disjoint(mut ranges: Vec<DsmRange>) -> Vec<DsmRange> {
+    let end = |range: &DsmRange| range.slba + u64::from(range.blocks);
+    ranges.sort_unstable_by_key(|range| range.slba);
+    ranges.dedup_by(|next, last| {
+        if next.slba > end(last) {
+            return false;
+        }
+        // No more than `next.blocks`, because `next` does not begin after the end of `last`.
+        let extra = end(next).saturating_sub(end(last)) as u32;
+        let joined = last.blocks.checked_add(extra);
+        match joined {
+            Some(blocks) => last.blocks = blocks,
+            None => (next.slba, next.blocks) = (end(last), extra),
+        }
+        joined.is_some()
+    });
+    ranges
+}
+
+/// Completes a Write Zeroes command with the length of the hole that follows its range (see [`nvme_wire::hash`]).
+struct HoleReport {
+    queue: Rc<IoQueue>,
+    namespace: Rc<OpenNamespace>,
+    /// The range to search.
+    lba: u64,
+    blocks: u64,
+}
+
+impl IoSink for HoleReport {
+    fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
+        let chan = &self.namespace.chan;
+        let (blocks, is_hole) = chan.extent(self.lba, self.blocks.min(chan.num_blocks().saturating_sub(self.lba)));
+        let dw0 = if is_hole { blocks as u32 } else { 0 };
+        self.queue.finish(core, tag as u16, Completion { dw0, ..status.into() });
+    }
+
+    fn command(&self, tag: u64) -> Option<CommandId> {
+        self.queue.command(tag)
+    }
 }
 
 /// One Dataset Management command: its ranges run at once, the first error is its answer.
@@ -225,5 +278,28 @@ impl IoSink for UnmapRun {
 
     fn command(&self, _tag: u64) -> Option<CommandId> {
         Some((self.queue.key.0, self.slot))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// The unit is so large that joined ranges exceed the 32 bits of a length.
+        #[test]
+        fn each_block_of_a_command_is_deallocated_once(given in prop::collection::vec((0u64..40, 1u32..8), 1..257)) {
+            const UNIT: u32 = 1 << 29;
+            let range = |&(first, count): &(u64, u32)| DsmRange { attributes: 0, slba: first << 29, blocks: count * UNIT };
+            let given: Vec<_> = given.iter().map(range).collect();
+            let ranges = disjoint(given.clone());
+            prop_assert!(ranges.iter().all(|range| range.blocks > 0));
+            for lba in (0..48).map(|unit| unit * u64::from(UNIT)) {
+                let covers = |range: &&DsmRange| (range.slba..range.slba + u64::from(range.blocks)).contains(&lba);
+                prop_assert_eq!(ranges.iter().filter(covers).count(), given.iter().filter(covers).count().min(1));
+            }
+        }
     }
 }

@@ -28,7 +28,7 @@ use super::errors::ErrorLog;
 use super::queues::{self, QueueKey};
 use super::reservation::Reservations;
 use super::sequences::Turns;
-use super::session::{Abort, Session};
+use super::session::{Abort, Completion, Session};
 use super::{holds, io};
 use crate::bdev::registry::Entry;
 use crate::bdev::{Chan, CommandId, IoSink, IoStatus, Withdrawal};
@@ -350,7 +350,8 @@ impl IoQueue {
     }
 
     /// A command booked by [`Self::begin`] has ended.
-    pub fn finish(self: &Rc<Self>, core: &Core, slot: u16, status: IoStatus) {
+    pub fn finish(self: &Rc<Self>, core: &Core, slot: u16, completion: impl Into<Completion>) {
+        let completion @ Completion { status, .. } = completion.into();
         let namespace = self.started.borrow_mut().get_mut(usize::from(slot)).and_then(Option::take);
         let Some(namespace) = namespace else { return };
         namespace.running.set(namespace.running.get() - 1);
@@ -359,8 +360,8 @@ impl IoQueue {
         }
         self.running.set(self.running.get() - 1);
         self.count_completion();
-        let status = if status.is_success() { status } else { self.failed(core, slot, status) };
-        self.conn.complete(core, slot, status);
+        let completion = if status.is_success() { completion } else { self.failed(core, slot, status).into() };
+        self.conn.complete(core, slot, completion);
         if !self.settling.borrow().is_empty() {
             self.settle_slot(slot);
         }

@@ -25,7 +25,7 @@ use crate::{
 use blobstore_format::{MdPage, extent::ExtentPage};
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
 
@@ -45,7 +45,7 @@ struct Ticket(RefCell<Option<Result<(), Failed>>>);
 
 /// Clusters of a blob that change; until it is dropped.
 struct Busy<'a> {
-    busy: &'a RefCell<HashSet<u64>>,
+    busy: &'a RefCell<BTreeSet<u64>>,
     ended: &'a WaitList,
     clusters: Vec<u64>,
 }
@@ -144,15 +144,7 @@ impl Inner {
     }
 
     /// Gives whole clusters of a thin blob without parent back; does nothing for another blob. Holes are left alone.
-    pub(crate) async fn release(&self, blob: &Blob, clusters: &[u64]) -> Result<(), Error> {
-        for batch in clusters.chunks(CHUNK as usize) {
-            self.release_batch(blob, batch).await?;
-        }
-        Ok(())
-    }
-
-    async fn release_batch(&self, blob: &Blob, clusters: &[u64]) -> Result<(), Error> {
-        let mut waiting: Vec<u64> = clusters.to_vec();
+    pub(crate) async fn release(&self, blob: &Blob, mut waiting: Vec<u64>) -> Result<(), Error> {
         while !waiting.is_empty() {
             let (now, later): (Vec<u64>, Vec<u64>) = {
                 let busy = blob.busy.borrow();

@@ -7,7 +7,7 @@ use super::{Blob, Fill, Inner};
 use crate::{
     device::{Device, DeviceError},
     error::Error,
-    map::Place,
+    map::{CHUNK, Place},
     store::IN_FLIGHT,
     sync::all,
 };
@@ -25,6 +25,12 @@ struct Piece {
     from: u64,
 }
 
+#[cfg(test)]
+thread_local! {
+    /// Number of pieces that requests have been split into.
+    pub(crate) static PIECES: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
 /// Splits a byte range at cluster borders.
 fn pieces(offset: u64, len: u64, cluster_size: u64) -> impl Iterator<Item = Piece> {
     let mut from = 0;
@@ -32,6 +38,8 @@ fn pieces(offset: u64, len: u64, cluster_size: u64) -> impl Iterator<Item = Piec
         if from >= len {
             return None;
         }
+        #[cfg(test)]
+        PIECES.set(PIECES.get() + 1);
         let (cluster, at) = ((offset + from) / cluster_size, (offset + from) % cluster_size);
         let piece = Piece { cluster, at, len: (cluster_size - at).min(len - from), from };
         from += piece.len;
@@ -123,14 +131,24 @@ impl Inner {
         }
     }
 
-    /// Makes a range read as zeroes; `unmap` says that its space is not wanted either.
+    /// Makes a range read as zeroes; `unmap` says that its space is not wanted either. The work is done one extent page at a
+    /// time, and only for pages with data.
     pub(crate) async fn zero(&self, blob: &Blob, offset: u64, len: u64, unmap: bool) -> Result<(), Error> {
         self.check_range(blob, offset, len)?;
-        let size = self.cluster_size();
-        let whole: Vec<u64> = pieces(offset, len, size).filter(|p| p.len == size).map(|p| p.cluster).collect();
-        self.release(blob, &whole).await?;
-        let jobs = pieces(offset, len, size).map(|piece| self.zero_piece(blob, piece, unmap));
-        all(IN_FLIGHT, jobs).await
+        let (size, mut left, mut view) = (self.cluster_size(), self.clusters_of(offset, len), blob.map.view());
+        loop {
+            // A cluster that is being released is a hole in the map before it is one on the disk, so it has to be waited for.
+            let busy = blob.busy.borrow().range(left.clone()).next().copied();
+            let Some(first) = view.first_data(left.start..busy.unwrap_or(left.end), size).or(busy) else {
+                return Ok(());
+            };
+            left.start = (first + 1).next_multiple_of(CHUNK).min(left.end);
+            let (from, to) = (offset.max(first * size), (offset + len).min(left.start * size));
+            let pieces = || pieces(from, to - from, size);
+            self.release(blob, pieces().filter(|p| p.len == size).map(|p| p.cluster).collect()).await?;
+            let with_data = pieces().filter(|piece| view.place(piece.cluster) != Place::Zeroes);
+            all(IN_FLIGHT, with_data.map(|piece| self.zero_piece(blob, piece, unmap))).await?;
+        }
     }
 
     async fn zero_piece(&self, blob: &Blob, piece: Piece, unmap: bool) -> Result<(), Error> {

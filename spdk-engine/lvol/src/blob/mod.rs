@@ -10,6 +10,8 @@ pub(crate) use clear::runs;
 pub(crate) use commit::{Failed, Fresh, Next};
 pub(crate) use extents::extent_page;
 pub(crate) use fill::Fill;
+#[cfg(test)]
+pub(crate) use io::PIECES;
 
 use crate::{
     error::Error,
@@ -27,7 +29,7 @@ use blobstore_format::{
 use extents::Queue;
 use std::{
     cell::{Cell, RefCell},
-    collections::HashSet,
+    collections::BTreeSet,
     rc::Rc,
     sync::Arc,
 };
@@ -49,7 +51,7 @@ pub(crate) struct Blob {
     /// Clusters must not be given back by unmap: an inflate counts on them.
     pub(crate) keep_clusters: Cell<bool>,
     /// Clusters of this blob that are being allocated or released.
-    pub(crate) busy: RefCell<HashSet<u64>>,
+    pub(crate) busy: RefCell<BTreeSet<u64>>,
     pub(crate) busy_ended: WaitList,
     /// Extent entries that wait to be written.
     queue: Queue,

@@ -149,3 +149,32 @@ fn an_unmap_beside_a_growth_stays_an_unmap() {
         }
     });
 }
+
+#[test]
+fn zeroing_visits_only_the_extent_pages_that_have_data() {
+    use crate::{blob::PIECES, map::CHUNK};
+    const CLUSTERS: u64 = 1 << 18;
+    run(async {
+        let device = Rc::new(MemoryDevice::new(SIZE));
+        let store = format(&device).await;
+        let a = create(&store, "a", CLUSTERS, true).await;
+        let written = [3, 100_000, CLUSTERS - 1];
+        // The volume is empty, has data, is empty again, and then has a parent with data.
+        for (writes, snapshot, allocated) in [(0, false, 0), (3, false, 0), (0, false, 0), (3, true, 3)] {
+            for cluster in &written[..writes] {
+                a.write(cluster * CLUSTER, &[1; 512]).await.unwrap();
+            }
+            if snapshot {
+                a.snapshot("s", uuid(7)).await.unwrap();
+            }
+            PIECES.set(0);
+            a.unmap(512, CLUSTERS * CLUSTER - 512).await.unwrap();
+            assert!(PIECES.get() <= 2 * CHUNK * writes as u64, "{} pieces for {writes} clusters", PIECES.get());
+            assert_eq!(a.info().allocated_clusters, allocated);
+            for cluster in written {
+                assert_eq!(a.read(cluster * CLUSTER, 512).await.unwrap(), [0; 512]);
+            }
+        }
+        assert_no_leak(&device, &store).await;
+    });
+}

@@ -102,10 +102,12 @@ impl World {
         if std::mem::take(&mut self.live[region as usize]) {
             self.load(region);
             match self.sums.encode(region, self.stamps[region as usize]) {
-                Some(page) => drop(self.disk.insert(region, page)),
+                Some(page) => {
+                    self.disk.insert(region, page);
+                    self.sums.paged(region);
+                }
                 None => self.unknown(region),
             }
-            self.sums.paged(region);
             self.sums.cool(region);
         }
     }

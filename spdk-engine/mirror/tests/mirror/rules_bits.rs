@@ -187,6 +187,22 @@ fn a_command_larger_than_the_table_gets_all_its_regions() {
 }
 
 #[test]
+fn a_deallocation_of_any_size_waits_for_at_most_one_round() {
+    for regions in 1..=8 {
+        let mut p = with_bits(&["a"], &[], 1, &[]);
+        p.options.live_regions_max = 8;
+        let mut b = Bench::new(p);
+        b.start();
+        (0..8).for_each(|region| warm(&mut b, region));
+        let busy = b.write(0, 1); // Its region cannot leave the table.
+        let trim = b.host(Op::Unmap, 8 * REGION, regions * REGION as u32);
+        b.start(); // Completes one round.
+        assert_eq!((b.legs_of(trim), b.result_of(busy)), (vec![0], None), "{regions} regions");
+        assert!(b.core.status().live_regions <= 8 + regions);
+    }
+}
+
+#[test]
 fn rule_18_an_inherited_region_is_made_equal_before_it_is_read() {
     let mut b = Bench::new(with_bits(&["a", "b", "c"], &[], 1, &[2]));
     let (touches, apart) = (b.read(8, 1), b.read(0, 1));

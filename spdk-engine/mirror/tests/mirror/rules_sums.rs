@@ -282,3 +282,24 @@ fn a_scrub_of_a_volume_that_keeps_no_checksums_tells_where_members_differ_and_en
     assert_eq!(volume.rot(), [0, 1].map(|leg| (leg, 63, 1, RotOutcome::Undecided)));
     assert_eq!((volume.bench.core.status().scrub.passes, volume.data[1][63]), (1, 666));
 }
+
+#[test]
+fn a_deallocation_writes_pages_only_for_regions_that_have_one() {
+    let meta_writes = |volume: &mut Volume, blocks: u64| {
+        let before = volume.bench.core.status().meta_writes;
+        let id = volume.bench.host(Op::Unmap, 0, blocks as u32);
+        volume.settle();
+        assert_eq!(volume.result(id), Ok(()));
+        volume.cool();
+        volume.bench.core.status().meta_writes - before
+    };
+    let mut volume = Volume::new(&["a"]);
+    let one_region = meta_writes(&mut volume, common::REGION);
+    for _ in 0..2 {
+        assert_eq!(meta_writes(&mut volume, BLOCKS), one_region);
+    }
+    volume.write(9, 1, 7);
+    volume.cool();
+    assert_eq!(meta_writes(&mut volume, BLOCKS), one_region + 1);
+    assert_eq!(volume.reopen(&[]).read(9, 1), Ok(vec![0]), "the old page has been replaced");
+}

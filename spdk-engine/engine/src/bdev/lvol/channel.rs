@@ -70,10 +70,15 @@ impl Channel for LvolChannel {
     }
 
     fn extent(&self, lba: u64, most: u64) -> (u64, bool) {
-        let (cluster, within) = self.inner.clusters.locate(lba);
+        let (clusters, mut view) = (self.inner.clusters, self.inner.view.borrow_mut());
+        let (first, within) = clusters.locate(lba);
+        let end = (lba + most).div_ceil(clusters.blocks);
+        let cluster_size = clusters.blocks * u64::from(self.inner.volume.store.block_size);
         // While the channel is stopped the map is being changed.
-        let is_hole = !self.inner.stopped.get() && self.inner.view.borrow_mut().place(cluster) == Place::Zeroes;
-        (most.min(self.inner.clusters.blocks - within), is_hole)
+        let data =
+            if self.inner.stopped.get() { first } else { view.first_data(first..end, cluster_size).unwrap_or(end) };
+        let count = (data - first).max(1);
+        (most.min(count * clusters.blocks - within), data > first)
     }
 }
 

@@ -19,7 +19,7 @@ pub struct NsLimits {
     pub transfer: u64,
     pub write_zeroes: u64,
     pub unmap: u64,
-    /// Hash Blocks; 0 when the target does not take it.
+    /// Hash Blocks; 0 when the target does not take it. A target that takes it may also report holes.
     pub hash: u64,
 }
 

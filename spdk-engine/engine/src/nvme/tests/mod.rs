@@ -59,6 +59,7 @@ fn engine<F: Future<Output = ()> + 'static>(body: impl FnOnce(Engine) -> F + 'st
         let mut methods = Methods::default();
         crate::rpc::bdev::register(&mut methods);
         crate::bdev::rpc::register(&mut methods);
+        crate::bdev::lvol::register(&mut methods);
         crate::keyring::register(&mut methods);
         super::register(&mut methods);
         crate::nvmf::register(&mut methods);

@@ -289,3 +289,44 @@ fn hashes_are_the_targets() {
         engine.on_channel("Nn1", work).await;
     });
 }
+
+#[test]
+fn zeroing_a_thin_volume_costs_commands_for_its_data_only() {
+    const BLOCKS: u64 = (50 << 30) / 4096;
+    engine(|engine| async move {
+        engine.serve(4096).await;
+        engine.ok("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 1 })).await;
+        let store = json!({ "bdev_name": "M0", "lvs_name": "s", "cluster_sz": 1 << 20,
+            "num_md_pages_per_cluster_ratio": 200 });
+        engine.ok("bdev_lvol_create_lvstore", store).await;
+        let lvol = json!({ "lvs_name": "s", "lvol_name": "v", "size_in_mib": 50 << 10, "thin_provision": true });
+        engine.ok("bdev_lvol_create", lvol).await;
+        engine.add_namespace("s/v").await;
+        engine.attach(json!({})).await;
+        let data: &[u64] = &[4096, BLOCKS / 2 + 1, BLOCKS - 300];
+        let mut before = 0;
+        // The volume is empty, has data, is empty again, and then has a parent with data.
+        for (written, snapshot) in [(&[][..], false), (data, false), (&[][..], false), (data, true)] {
+            for lba in written.iter().copied().chain([0, BLOCKS - 1].into_iter().filter(|_| snapshot)) {
+                let write = move |core, chan| async move { put(&core, &chan, lba, &[7; 4096], 4096).await };
+                assert_eq!(engine.on_channel("Nn1", write).await, Status::SUCCESS);
+            }
+            if snapshot {
+                engine.ok("bdev_lvol_snapshot", json!({ "lvol_name": "s/v", "snapshot_name": "old" })).await;
+            }
+            let zero = move |core, chan| async move {
+                let status = start(&core, &chan, IoOp::WriteZeroes, 1, BLOCKS - 2, bufs(&[])).await.unwrap();
+                assert_eq!(status, Status::SUCCESS);
+                let outside = [0, BLOCKS - 1].map(|lba| (lba, if snapshot { 7 } else { 0 }));
+                for (lba, byte) in data.iter().map(|lba| (*lba, 0)).chain(outside) {
+                    assert!(get(&core, &chan, lba, 4096, 4096).await.unwrap() == [byte; 4096], "block {lba}");
+                }
+            };
+            engine.on_channel("Nn1", zero).await;
+            let stats = engine.ok("bdev_get_iostat", json!({ "names": ["s/v"] })).await;
+            let total = stats["bdevs"][0]["num_unmap_ops"].as_u64().unwrap();
+            let commands = total - std::mem::replace(&mut before, total);
+            assert!((1..=1 + 64 * written.len() as u64).contains(&commands), "{commands} commands");
+        }
+    });
+}
