@@ -114,7 +114,10 @@ pub async fn run(verb: CsiVerb, layout: Option<Layout>, kubeconfig: Option<&Path
                 Way::Ublk => &[Frontend::Ublk],
                 Way::Nbd => &[Frontend::Nbd],
             };
-            let host = Arc::new(Linux::new(&node_id, &state_dir));
+            // The agent's directory is either --dir or, as in the chart, the parent of the state directory.
+            let run_dirs = layout.map(|layout| layout.run()).into_iter().chain([state_dir.with_file_name("run")]);
+            let run_dirs = run_dirs.map(std::path::absolute).collect::<Result<_, _>>()?;
+            let host = Arc::new(Linux::new(&node_id, &state_dir, run_dirs));
             let can =
                 Abilities { max_volumes, ..tokio::task::block_in_place(|| host.abilities(allowed, !no_host_keys)) };
             let options = node::Options { node: node_id, state: state_dir, can, ephemeral_max_size };

@@ -36,12 +36,18 @@ pub fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Table 
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().map(|h| h.to_uppercase()));
     for row in rows {
-        table.add_row(row);
+        // Some cells have several lines, which the table keeps inside their column.
+        table.add_row(row.iter().map(|cell| cell.split('\n').map(printable).collect::<Vec<_>>().join("\n")));
     }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
     table
+}
+
+/// Escapes control characters, so that text from an object cannot forge lines or send commands to the terminal.
+pub fn printable(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
 }
 
 /// Bytes in the largest unit that divides them, else rounded.

@@ -183,17 +183,24 @@ impl Bundle {
             bundle?.status.clone().filter(|status| condition::is_true(&status.conditions, CONDITION_READY))
         })
         .await?;
-        for part in status.parts.values() {
-            let part = api::<ConfigMap>(client).get(part).await.map_err(api_error)?;
-            let packed = part.binary_data.and_then(|mut data| data.remove(PART_KEY)).unwrap_or_default();
-            for entry in tar::Archive::new(flate2::read::GzDecoder::new(packed.0.as_slice())).entries()? {
-                let (mut entry, mut bytes) = (entry?, Vec::new());
-                entry.read_to_end(&mut bytes)?;
-                self.add(&entry.path()?.to_string_lossy(), Ok(bytes))?;
-            }
+        for (node, part) in &status.parts {
+            let added = self.part(client, part).await;
+            self.had(&format!("data-planes/{node}"), added);
         }
         let missing = condition::get(&status.conditions, CONDITION_READY).filter(|ready| !ready.message.is_empty());
         missing.map_or(Ok(()), |ready| Err(anyhow::anyhow!("{}", ready.message)))
+    }
+
+    /// Adds the files that one node has put into the ConfigMap `name`.
+    async fn part(&mut self, client: &Client, name: &str) -> Result<()> {
+        let part = api::<ConfigMap>(client).get(name).await.map_err(api_error)?;
+        let packed = part.binary_data.and_then(|mut data| data.remove(PART_KEY)).unwrap_or_default();
+        for entry in tar::Archive::new(flate2::read::GzDecoder::new(packed.0.as_slice())).entries()? {
+            let (mut entry, mut bytes) = (entry?, Vec::new());
+            entry.read_to_end(&mut bytes)?;
+            self.add(&entry.path()?.to_string_lossy(), Ok(bytes))?;
+        }
+        Ok(())
     }
 }
 

@@ -184,6 +184,14 @@ pub trait Host: Send + Sync {
     fn nbd(&self, volume: &str) -> io::Result<Option<Device>>;
     /// The device of a file.
     fn device(&self, path: &Path) -> io::Result<Option<Device>>;
+    /// Whether the data plane created ublk device `id` for the volume with this UUID.
+    fn is_ublk_of(&self, id: u32, volume: uuid::Uuid) -> io::Result<bool>;
+    /// Whether `socket` is the volume's NBD socket in the agent's run directory.
+    fn is_nbd_socket(&self, volume: &str, socket: &str) -> bool;
+    /// The reason why the LUKS header of a device is unsafe to use, if there is one.
+    fn header_weakness(&self, device: &Path) -> io::Result<Option<String>>;
+    /// The reason why an active mapping is unsafe to use, if there is one.
+    fn mapping_weakness(&self, name: &str) -> io::Result<Option<String>>;
     /// A mapping, and the device under it unless that has gone.
     fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>>;
     /// The top mount of a path.

@@ -30,8 +30,21 @@ fn decide<'a>(present: &'a [Connection], to: &Address, multipath: bool) -> (Vec<
     (if can_go { wrong } else { Vec::new() }, right.is_empty())
 }
 
-fn address(endpoint: &Endpoint) -> Address {
-    Address { traddr: endpoint.traddr.clone(), trsvcid: endpoint.trsvcid, nqn: endpoint.nqn.clone() }
+fn invalid(volume: &str, field: &str, value: &str, allowed: &str) -> Status {
+    Status::failed_precondition(format!(
+        "status.endpoint.{field} of volume {volume} is {value:?}, which is not {allowed}; find out who wrote that status"
+    ))
+}
+
+/// Validates the endpoint, because any manager can write it and its fields become options of the kernel.
+fn address(volume: &str, endpoint: &Endpoint) -> Result<Address> {
+    if endpoint.nqn != volume_nqn(volume) {
+        return Err(invalid(volume, "nqn", &endpoint.nqn, "the volume's NQN"));
+    }
+    if endpoint.traddr.parse::<std::net::IpAddr>().is_err() {
+        return Err(invalid(volume, "traddr", &endpoint.traddr, "an IP address"));
+    }
+    Ok(Address { traddr: endpoint.traddr.clone(), trsvcid: endpoint.trsvcid, nqn: endpoint.nqn.clone() })
 }
 
 impl Steps {
@@ -55,7 +68,7 @@ impl Steps {
             let reached = match &access.endpoint {
                 None => Err(Status::unavailable("no engine serves it")),
                 Some(endpoint) if endpoint.path.is_empty() => self.reach(volume, endpoint, access.size),
-                Some(endpoint) => self.reach_local(volume, &endpoint.path),
+                Some(endpoint) => self.reach_local(volume, endpoint),
             };
             match reached {
                 Ok(device) => return Ok((access, device)),
@@ -73,7 +86,7 @@ impl Steps {
     }
 
     fn reach(&self, volume: &str, endpoint: &Endpoint, size: u64) -> Result<Device> {
-        let to = address(endpoint);
+        let to = address(volume, endpoint)?;
         self.lead(volume, &to, true)?;
         let connection = self.connections(volume)?.into_iter().find(|one| one.to == to && one.serves);
         let found = connection.zip(self.host.namespace(&to.nqn)?);
@@ -86,15 +99,30 @@ impl Steps {
         Err(Status::unavailable(format!("{path} has the UUID {uuid} and {has} bytes, not {wanted} and {size}")))
     }
 
-    fn reach_local(&self, volume: &str, path: &str) -> Result<Device> {
+    fn reach_local(&self, volume: &str, Endpoint { path, uuid, .. }: &Endpoint) -> Result<Device> {
         let found = match path.strip_prefix("nbd+unix:///?socket=") {
             Some(socket) => {
                 if self.host.nbd(volume)?.is_none() {
+                    if !self.host.is_nbd_socket(volume, socket) {
+                        // The socket is also absent while the data plane restarts, so the caller retries.
+                        let allowed = "the volume's socket in the agent's run directory (see --dir)";
+                        return Err(Status::unavailable(format!("{socket:?} is not {allowed}")));
+                    }
                     self.change(Change::AttachNbd { volume, socket })?;
                 }
                 self.host.nbd(volume)?
             }
-            None => self.host.device(Path::new(path))?,
+            None => {
+                let foreign = || invalid(volume, "path", path, "the volume's ublk device");
+                let id = path.strip_prefix("/dev/ublkb").and_then(|id| id.parse::<u32>().ok());
+                let id = id.filter(|id| *path == format!("/dev/ublkb{id}")).ok_or_else(foreign)?;
+                let uuid = uuid.parse().map_err(|_| invalid(volume, "uuid", uuid, "a UUID"))?;
+                let device = self.host.device(Path::new(path))?;
+                if device.is_some() && !self.host.is_ublk_of(id, uuid)? {
+                    return Err(foreign());
+                }
+                device
+            }
         };
         found.ok_or_else(|| Status::unavailable(format!("{path} is no block device here")))
     }
@@ -142,7 +170,7 @@ impl Steps {
         match self.cluster.access(volume)?.filter(|access| access.is_published).map(|access| access.endpoint) {
             None => present.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name })),
             Some(Some(endpoint)) if endpoint.path.is_empty() && !present.is_empty() => {
-                self.lead(volume, &address(&endpoint), self.can.multipath)
+                self.lead(volume, &address(volume, &endpoint)?, self.can.multipath)
             }
             Some(_) => Ok(()),
         }

@@ -49,6 +49,8 @@ pub(super) struct State {
     pub connections: Vec<Connection>,
     pub mounts: BTreeMap<PathBuf, Mounted>,
     pub frozen: Vec<PathBuf>,
+    /// Whether mappings have a null cipher.
+    pub null_cipher: bool,
     /// The fault points that were passed.
     pub points: Vec<String>,
     /// The number of the one at which the plugin dies.
@@ -280,6 +282,22 @@ impl Host for Machine {
     fn device(&self, path: &Path) -> io::Result<Option<Device>> {
         let state = self.state();
         Ok(state.number(path).ok().and_then(|number| state.device(number)))
+    }
+
+    fn is_ublk_of(&self, _: u32, _: uuid::Uuid) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    fn is_nbd_socket(&self, _: &str, _: &str) -> bool {
+        false
+    }
+
+    fn header_weakness(&self, _: &Path) -> io::Result<Option<String>> {
+        Ok(None)
+    }
+
+    fn mapping_weakness(&self, _: &str) -> io::Result<Option<String>> {
+        Ok(self.state().null_cipher.then(|| "the cipher is null".to_owned()))
     }
 
     fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>> {

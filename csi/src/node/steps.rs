@@ -203,7 +203,9 @@ impl Steps {
             let read_only = wish.how.read_only && (wish.how.block || wish.how.shared);
             self.change(Change::Protect { device: &raw.path, read_only })?;
         }
-        let mut staging = Staging { volume, wish, raw, formatting: access.formatting };
+        // The mark becomes an argument of mkfs and cryptsetup.
+        let formatting = access.formatting.filter(|mark| uuid::Uuid::try_parse(mark).is_ok());
+        let mut staging = Staging { volume, wish, raw, formatting };
         let device = match &wish.passphrases {
             Some(passphrases) => self.decrypt(&mut staging, passphrases)?,
             None => staging.raw.clone(),
@@ -289,6 +291,14 @@ impl Steps {
                 "volume {volume} holds {holds} without encryption: it is left as it is"
             )));
         }
+        let refused = |why: String| {
+            Status::failed_precondition(format!(
+                "the encryption of volume {volume} is unsafe: {why}; its LUKS header may have been tampered with, so restore \
+                 the volume from a trusted copy"
+            ))
+        };
+        // This precedes a change of the passphrase, which would move a forged volume key into a sound key slot.
+        self.host.header_weakness(device)?.map_or(Ok(()), |why| Err(refused(why)))?;
         let mut key = current;
         if let Some(previous) = previous
             && self.host.opens(device, previous)?
@@ -310,6 +320,12 @@ impl Steps {
                 )),
                 _ => status,
             })?;
+        }
+        if let Some(why) = self.host.mapping_weakness(name)? {
+            if let Err(error) = self.change(Change::Close { name }) {
+                tracing::warn!(volume, "cannot close the unsafe mapping: {}", error.message());
+            }
+            return Err(refused(why));
         }
         self.fitted(volume, &raw)?.ok_or_else(|| Status::internal(format!("the mapping {name} has gone")))
     }

@@ -63,7 +63,13 @@ impl Scene {
     fn new(block: bool, encrypted: bool) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let machine = Arc::new(Machine::new(|_| ("uuid".to_owned(), SIZE)));
-        let endpoint = Some(Endpoint { nqn: volume_nqn("v"), uuid: "uuid".into(), trsvcid: 1, ..Endpoint::default() });
+        let endpoint = Some(Endpoint {
+            nqn: volume_nqn("v"),
+            uuid: "uuid".into(),
+            traddr: "::1".into(),
+            trsvcid: 1,
+            path: String::new(),
+        });
         let access = Access { is_published: true, endpoint, size: SIZE, formatting: None };
         let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
@@ -276,6 +282,31 @@ fn mount_and_mapping_of_a_device_that_has_gone_are_replaced() {
         scene.calls(&[Call::Stage, Call::Publish]);
         assert_eq!(scene.machine.changes().iter().filter(|name| *name == "Unmount").count(), 1);
     }
+}
+
+#[test]
+fn a_forged_endpoint_is_refused_before_any_change() {
+    let forgeries: [fn(&mut Endpoint); 5] = [
+        |at| at.path = "/dev/sdb".into(),
+        |at| at.path = "/dev/ublkb0p1".into(),
+        |at| at.path = "/dev/ublkb0/../sdb".into(),
+        |at| at.nqn = volume_nqn("other"),
+        |at| at.traddr = "127.0.0.1,transport=loop".into(),
+    ];
+    for forge in forgeries {
+        let scene = Scene::new(false, false);
+        forge(scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap());
+        assert_eq!(scene.call(Call::Stage).unwrap_err().code(), Code::FailedPrecondition);
+        assert!(scene.machine.changes().is_empty());
+    }
+}
+
+#[test]
+fn a_mapping_with_a_null_cipher_is_closed_unused() {
+    let scene = Scene::new(false, true);
+    scene.machine.state().null_cipher = true;
+    assert_eq!(scene.call(Call::Stage).unwrap_err().code(), Code::FailedPrecondition);
+    assert!(scene.machine.changes().ends_with(&["Open".into(), "Close".into()]));
 }
 
 #[test]

@@ -357,7 +357,7 @@ fn without_nvme_tcp_ublk_is_chosen_and_without_that_nbd() {
         linux.start(
             "node",
             "ADDAX_LOG=info,addax_csi=debug",
-            &format!("node --node-id node-1 --state-dir /csi/state --max-volumes {}", sanity::MAX_VOLUMES),
+            &format!("node --node-id node-1 --state-dir /c/csi --max-volumes {}", sanity::MAX_VOLUMES),
         );
         let script =
             sanity::script(Path::new("csi-sanity --ginkgo.focus 'Node Service'"), Path::new("/csi"), "mount", false);

@@ -143,18 +143,21 @@ pub async fn print(client: &Client, volume: &str, endpoint: Endpoint, hosts: Vec
 
 /// The warning about a host that has no keys.
 pub fn unauthenticated(host: &str) -> String {
+    let host = output::printable(host);
     format!("host {host} is allowed without authentication: any process that reaches the port can use its NQN")
 }
 
 fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<String> {
-    let path = &endpoint.path;
+    let path = quote(&endpoint.path);
     Ok(match frontend {
-        Frontend::Nbd => format!("attached; on its node:\n  qemu-img info '{path}'\n"),
+        Frontend::Nbd => format!("attached; on its node:\n  qemu-img info {path}\n"),
         Frontend::Ublk => format!("attached; on its node it is the block device {path}\n"),
         Frontend::Vhost => format!(
             "attached; for a QEMU on its node, with the guest's memory as RAM:\n  \
              -object memory-backend-memfd,id=mem,size=RAM,share=on -machine memory-backend=mem \\\n  \
-             -chardev socket,id=disk,path={path},reconnect=1 -device vhost-user-blk-pci,chardev=disk\n"
+             -chardev socket,id=disk,path={},reconnect=1 -device vhost-user-blk-pci,chardev=disk\n",
+            // QEMU reads a single comma as the start of another option.
+            quote(&endpoint.path.replace(',', ",,"))
         ),
         Frontend::None => "attached; with frontend none no host can reach it\n".to_owned(),
         Frontend::Nvmf if hosts.is_empty() => {
@@ -170,9 +173,14 @@ fn nvme_commands(Endpoint { nqn, traddr, trsvcid, .. }: &Endpoint, host: &Host) 
     let (name, secret) = (quote(&host.nqn), host.secret.as_deref().unwrap_or_default());
     let mut text = format!("To connect host {name}, run these commands in a root shell on it:\n  modprobe nvme-tcp\n");
     if !secret.is_empty() && host.key_files.is_empty() {
-        writeln!(text, "  addax host-secret export {secret} --to {EXPORT_DIR}    # or copy these files there")?;
+        writeln!(
+            text,
+            "  addax host-secret export {} --to {EXPORT_DIR}    # or copy these files there",
+            quote(secret)
+        )?;
     }
     let target = if traddr.contains(':') { format!("[{traddr}]:{trsvcid}") } else { format!("{traddr}:{trsvcid}") };
+    let (traddr, nqn) = (quote(traddr), quote(nqn));
     let mut connect = format!("nvme connect -t tcp -a {traddr} -s {trsvcid} -n {nqn} -q {name}");
     let mut perf = format!("addax-perf run --target {} --nqn {nqn} --host-nqn {name}", quote(&target));
     for entry in &host.entries {
@@ -206,8 +214,9 @@ fn nvme_commands(Endpoint { nqn, traddr, trsvcid, .. }: &Endpoint, host: &Host) 
 
 /// Quotes a word for a POSIX shell, if it needs that.
 fn quote(word: &str) -> String {
-    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "%+-./:@_".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    let word = output::printable(word);
+    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "%+-./:@_".contains(c));
+    if is_plain { word } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]
@@ -230,6 +239,18 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected} is missing in\n{text}");
         }
+    }
+
+    #[test]
+    fn a_forged_endpoint_cannot_inject_commands_or_terminal_escapes() {
+        let forged = || "x'$(id)\n\x1b".to_owned();
+        let endpoint = Endpoint { nqn: forged(), traddr: forged(), path: forged(), ..Endpoint::default() };
+        for frontend in [Frontend::Nvmf, Frontend::Nbd, Frontend::Ublk, Frontend::Vhost] {
+            let host = Host { nqn: "h".into(), secret: Some(forged()), entries: vec![ENTRY_PSK], ..Host::default() };
+            let text = commands(frontend, &endpoint, &[host]).unwrap();
+            assert_eq!(text.matches("$(id)").count(), text.matches(r"x'\''$(id)\n\u{1b}").count(), "{text}");
+        }
+        assert!(!output::table(&["a"], [vec![forged()]].into_iter()).to_string().contains('\x1b'));
     }
 
     #[test]

@@ -645,7 +645,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         );
     }
     if let Some(source) = &found.spec.source {
-        println!("began as snapshot {}", source.snapshot);
+        println!("began as snapshot {}", output::printable(&source.snapshot));
     }
     if let Some(reason) = status.consistency_reason {
         println!("consistency: bestEffort, since {}", reason.explanation());
@@ -656,18 +656,24 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     let is_nvmf = status.endpoint.as_ref().map_or(!found.spec.frontend.is_local(), |endpoint| endpoint.path.is_empty());
     for (host, secret) in hosts.iter().filter(|_| is_nvmf) {
         match secret {
-            Some(secret) => println!("host {host} authenticates with the keys of Secret {secret}"),
+            Some(secret) => println!(
+                "{}",
+                output::printable(&format!("host {host} authenticates with the keys of Secret {secret}"))
+            ),
             None => println!("warning: {}", connect::unauthenticated(host)),
         }
     }
     for account in &status.recoveries {
         let outcome = if account.outcome == RecoveryOutcome::Done { "done" } else { "refused" };
         let (action, by, at) = (account.action.as_str(), &account.requested_by, account.at.0);
-        println!("{action} {outcome} at {at} for {by}: {}", account.message);
+        println!("{}", output::printable(&format!("{action} {outcome} at {at} for {by}: {}", account.message)));
     }
     for aside in &status.discarded {
         let going = if aside.purging { ", being purged" } else { "" };
-        println!("set aside at {} by {}: {}{going}", aside.at.0, aside.by, aside.replica);
+        println!(
+            "{}",
+            output::printable(&format!("set aside at {} by {}: {}{going}", aside.at.0, aside.by, aside.replica))
+        );
     }
     let engine = api::<Engine>(client).get_opt(&name::engine_name(volume)).await.map_err(api_error)?;
     let modes = engine.and_then(|e| e.status).map(|s| s.replica_modes).unwrap_or_default();

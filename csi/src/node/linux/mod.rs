@@ -6,6 +6,8 @@
 
 mod fabrics;
 mod group;
+mod local;
+mod luks;
 mod mounts;
 mod programs;
 
@@ -38,6 +40,8 @@ pub struct Linux {
     fabrics: fabrics::Fabrics,
     /// Has a file for each NBD device that names its volume, which the kernel does not know. Locked while one is chosen.
     claims: Mutex<PathBuf>,
+    /// The directories in which the agent may create NBD sockets.
+    run_dirs: Vec<PathBuf>,
     runtime: Handle,
 }
 
@@ -82,8 +86,10 @@ fn claim(volume: &str) -> String {
 
 impl Linux {
     /// For the plugin of a node, with its state folder. Called inside a runtime.
-    pub fn new(node: &str, state: &Path) -> Self {
+    /// NBD sockets are accepted only directly in `run_dirs`.
+    pub fn new(node: &str, state: &Path, run_dirs: Vec<PathBuf>) -> Self {
         Self {
+            run_dirs,
             fabrics: fabrics::Fabrics::of(node, state),
             claims: Mutex::new(state.join("nbd")),
             runtime: Handle::current(),
@@ -248,6 +254,27 @@ impl Host for Linux {
 
     fn device(&self, path: &Path) -> io::Result<Option<Device>> {
         Ok(device(path))
+    }
+
+    fn is_ublk_of(&self, id: u32, volume: uuid::Uuid) -> io::Result<bool> {
+        local::is_ublk_of(id, volume)
+            .map_err(|error| io::Error::other(format!("cannot query ublk device {id}: {error}")))
+    }
+
+    fn is_nbd_socket(&self, volume: &str, socket: &str) -> bool {
+        local::is_nbd_socket(&self.run_dirs, volume, socket)
+    }
+
+    fn header_weakness(&self, device: &Path) -> io::Result<Option<String>> {
+        // LUKS1 uses one cipher for the key slots and the data, so the check of the mapping covers both.
+        if self.cryptsetup("isLuks").arg("--type=luks1").arg(device).ends(|_, _| true)? == 0 {
+            return Ok(None);
+        }
+        Ok(luks::check_metadata(&self.cryptsetup("luksDump").arg("--dump-json-metadata").arg(device).stdout()?).err())
+    }
+
+    fn mapping_weakness(&self, name: &str) -> io::Result<Option<String>> {
+        Ok(luks::check_status(&self.cryptsetup("status").arg(name).stdout()?).err())
     }
 
     fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>> {

@@ -54,7 +54,16 @@ impl<'a> Program<'a> {
     }
 
     /// Runs it, and gives its exit code if that is 0 or expected, with what it said.
-    pub fn ends(mut self, is_expected: impl Fn(i32, &str) -> bool) -> io::Result<i32> {
+    pub fn ends(self, is_expected: impl Fn(i32, &str) -> bool) -> io::Result<i32> {
+        self.finish(is_expected).map(|(code, _)| code)
+    }
+
+    /// Runs the program, and returns its standard output if it succeeds.
+    pub fn stdout(self) -> io::Result<String> {
+        self.finish(|_, _| false).map(|(_, stdout)| stdout)
+    }
+
+    fn finish(mut self, is_expected: impl Fn(i32, &str) -> bool) -> io::Result<(i32, String)> {
         let command = self.command.as_std();
         let words: Vec<_> =
             [command.get_program()].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy).collect();
@@ -62,9 +71,10 @@ impl<'a> Program<'a> {
         let output = self.runtime.block_on(async { tokio::time::timeout(DEADLINE, self.command.output()).await });
         let output = output.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{line}: it does not end")))?;
         let output = output.map_err(|error| io::Error::other(format!("{line}: it cannot be started: {error}")))?;
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
         let code = output.status.code().filter(|code| *code == 0 || is_expected(*code, &said));
         let said: String = said.trim().chars().take(1000).collect();
-        code.ok_or_else(|| io::Error::other(format!("{line}: {}: {said}", output.status)))
+        code.map(|code| (code, stdout)).ok_or_else(|| io::Error::other(format!("{line}: {}: {said}", output.status)))
     }
 }
